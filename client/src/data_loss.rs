@@ -85,8 +85,8 @@ impl fmt::Display for LossWarning<'_> {
             ),
             Self::CompactedReplay { topic } => write!(
                 f,
-                "topic {topic} is compacted, so a replayed record overwrites any newer value or deletion of its key; \
-                 to keep newer values, replay to the failing group or to another topic"
+                "topic {topic} is compacted, so a replayed record becomes the value of its key; dead letters whose key \
+                 has a later record are left out"
             ),
             Self::Delay { topic, retention, records } => write!(
                 f,

@@ -88,6 +88,8 @@ pub const GROUP_NAME_BYTES_MAX: usize = 512;
 pub const LARGE_GROUP_MEMBERS_MAX: usize = 5_000;
 /// Members of one consumer group, when log entries from below feature level 5 are applied.
 pub const GROUP_MEMBERS_MAX: usize = 512;
+/// Records that a replay of dead letters asks a group's coordinator about in one request.
+pub const REREAD_RECORDS_MAX: usize = 1_000;
 /// Partitions that one consumer group reads.
 pub const GROUP_PARTITIONS_MAX: usize = 10_000;
 /// Topic names and patterns that one member of a consumer group subscribes to.
@@ -110,6 +112,7 @@ pub const LARGE_SHARD_BYTES_MAX: usize = 120 << 20;
 pub const SHARD_BYTES_MAX: usize = 12 << 20;
 
 const _: () = assert!(GROUP_PARTITIONS_MAX < REQUEST_ELEMENTS_MAX);
+const _: () = assert!(REREAD_RECORDS_MAX < REQUEST_ELEMENTS_MAX);
 const _: () = assert!(COMMIT_BYTES_MAX < ENTRY_BYTES_MAX);
 const _: () = assert!(COMMIT_STATE_BYTES_MAX < COMMIT_BYTES_MAX);
 const _: () = assert!(SHARD_BYTES_MAX + (1 << 20) < MESSAGE_BYTES_MAX);

@@ -2,6 +2,7 @@
 
 pub const BACKUP: &str = "busbar.backup.enable";
 pub const DELETE_RETENTION_MS: &str = "delete.retention.ms";
+pub const HISTORY_TRUNCATED: &str = "busbar.history.truncated";
 pub const KEY_INDEX: &str = "busbar.key.index";
 pub const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
 pub const LOCAL_RETENTION_MS: &str = "local.retention.ms";

@@ -82,7 +82,7 @@ struct SelectionArgs {
     /// Only dead letters of this consumer group
     #[arg(long, value_name = "GROUP")]
     group: Option<GroupName>,
-    /// Only dead letters whose original record is from this topic
+    /// Only dead letters whose original record is from this topic, by its current name or its id
     #[arg(long, value_name = "TOPIC")]
     from_topic: Option<TopicName>,
     /// Only dead letters whose reason contains this text; case matters
@@ -135,7 +135,7 @@ struct ReplayArgs {
     /// Publish to this topic instead, partitioned by key, for all its groups
     #[arg(long, value_name = "TOPIC")]
     to: Option<TopicName>,
-    /// Include dead letters that have already been replayed or discarded
+    /// Include dead letters that are replayed or discarded, or whose record the group has finished after a reset
     #[arg(long)]
     all: bool,
     /// Report what would be replayed, without publishing anything
@@ -280,7 +280,7 @@ fn list_text(all: &Topics) -> String {
             table.row([
                 topic.topic.clone(),
                 group.group.clone(),
-                group.topic.clone(),
+                format!("{}{}", group.topic, if group.topic_deleted { " (deleted)" } else { "" }),
                 group.letters.to_string(),
                 group.replayed.to_string(),
                 exact_time_text(group.oldest),
@@ -403,7 +403,7 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
     }
     done.group_warnings.iter().for_each(|warning| output::diagnose(format_args!("warning: {warning}")));
 
-    if done.replayed == 0 && done.complete {
+    if done.replayed == 0 && done.omissions.is_empty() {
         args.selection.warn_of_no_match(done.others);
         ensure!(
             args.selection.offset.is_none(),
@@ -461,6 +461,7 @@ fn replayed_text(done: &Replay) -> String {
         (done.taken_up, "of them were resumed from an interrupted replay"),
         (done.compacted, "of them are for compacted topics"),
         (done.left_out + done.homeless + done.unverified + done.denied + done.refused, "left out"),
+        (done.repeated + done.superseded + done.finished + done.due_again, "need no replay"),
         (done.others, "records are not dead letters"),
     ] {
         if count > 0 {

@@ -175,6 +175,9 @@ fn report_removed(page: &HistoryPage, from: u64) {
     if page.is_compacted {
         diagnose("notice: the topic is compacted, so a key's history has only its last record");
     } else if page.log_start > from {
-        diagnose(format_args!("notice: a trim or retention has removed any records before offset {}", page.log_start));
+        diagnose(format_args!(
+            "notice: a trim, retention or a copy may have removed records before offset {}",
+            page.log_start
+        ));
     }
 }

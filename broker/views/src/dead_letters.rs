@@ -14,6 +14,8 @@ use busbar_proto::{
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::topics::topic_id_text;
+
 /// A publisher of dead letters chooses the names in them, so their number and their length are bounded.
 const SOURCES_MAX: usize = 1_000;
 
@@ -57,6 +59,8 @@ pub struct DeadLetterTopic {
 pub struct DeadLetterSource {
     pub group: String,
     pub topic: String,
+    /// The topic is deleted. A topic that has its name now is another one.
+    pub topic_deleted: bool,
     pub letters: u64,
     pub replayed: u64,
     pub discarded: u64,
@@ -77,20 +81,22 @@ impl DeadLetterTopic {
         let mut replayed = 0;
         let mut discarded = 0;
         while let Some(letter) = letters.next().await? {
-            let DeadLetterMetadata { group, topic, .. } = letter.metadata();
+            let DeadLetterMetadata { group, topic, is_topic_deleted, .. } = letter.metadata();
             let time = letter.timestamp_ms();
             all += 1;
             replayed += u64::from(letter.was_replayed());
             discarded += u64::from(letter.was_discarded());
 
-            let key = [group, topic].map(|name| name[..name.floor_char_boundary(GROUP_NAME_BYTES_MAX)].to_owned());
+            let names = [group, topic].map(|name| name[..name.floor_char_boundary(GROUP_NAME_BYTES_MAX)].to_owned());
+            let key = (names, *is_topic_deleted);
             if groups.len() >= SOURCES_MAX && !groups.contains_key(&key) {
                 continue;
             }
 
-            let source = groups.entry(key).or_insert_with_key(|[group, topic]| DeadLetterSource {
+            let source = groups.entry(key).or_insert_with_key(|([group, topic], is_deleted)| DeadLetterSource {
                 group: group.clone(),
                 topic: topic.clone(),
+                topic_deleted: *is_deleted,
                 letters: 0,
                 replayed: 0,
                 discarded: 0,
@@ -115,7 +121,13 @@ impl DeadLetterTopic {
 #[schema(as = DeadLetterMetadata)]
 pub struct Metadata {
     pub group: String,
+    /// The name that the topic has now, if the dead letter has its id and the topic is not deleted.
     pub topic: String,
+    /// The topic's id at the time of the failure. Dead letters from releases before 0.8.0 lack it.
+    #[schema(required)]
+    pub topic_id: Option<String>,
+    /// The topic is deleted. A topic that has its name now is another one.
+    pub topic_deleted: bool,
     pub partition: u32,
     pub offset: u64,
     #[schema(required)]
@@ -143,6 +155,8 @@ impl Metadata {
         Self {
             group: metadata.group.clone(),
             topic: metadata.topic.clone(),
+            topic_id: metadata.topic_id.map(|id| topic_id_text(id.as_bytes())),
+            topic_deleted: metadata.is_topic_deleted,
             partition: metadata.partition,
             offset: metadata.offset,
             timestamp: metadata.timestamp_ms,
@@ -172,12 +186,20 @@ pub struct Replay {
     pub homeless: u64,
     /// Dead letters that have no matching original record.
     pub unverified: u64,
-    /// Dead letters from topics that the caller may neither publish to nor manage.
+    /// Dead letters from topics that the caller may neither publish to nor manage, or compacted ones that it may not read.
     pub denied: u64,
+    /// Dead letters whose record another dead letter has replayed. They count as replayed from now on.
+    pub repeated: u64,
+    /// Dead letters whose key has a later record in a compacted topic.
+    pub superseded: u64,
+    /// Dead letters whose record the group has finished after a reset.
+    pub finished: u64,
+    /// Dead letters whose record the group is about to get again after a reset.
+    pub due_again: u64,
     /// Records that are not dead letters.
     pub others: u64,
     pub to: Vec<ReplayTarget>,
-    /// Of those replayed, the ones for compacted topics. Each overwrites any newer value or deletion of its key.
+    /// Of those replayed, the ones for compacted topics. Each becomes the value of its key.
     pub compacted: u64,
     /// What the replay overwrites, for people.
     pub warnings: Vec<String>,
@@ -270,6 +292,10 @@ impl Replay {
             homeless,
             unverified,
             denied,
+            repeated: report.repeated,
+            superseded: report.superseded,
+            finished: report.finished,
+            due_again: report.due_again,
             others,
             to: report.to.into_iter().map(ReplayTarget::of).collect(),
             compacted,

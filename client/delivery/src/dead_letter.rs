@@ -1,6 +1,6 @@
 //! The format of a dead letter: the original record, and headers that say where it is from and why it was given up.
 
-use busbar_proto::{Offset, PartitionId, batch::RecordView, limits, policy::PolicyRef};
+use busbar_proto::{Offset, PartitionId, TopicId, batch::RecordView, limits, policy::PolicyRef};
 use bytes::Bytes;
 
 use crate::times::{DELIVER_AT, EXPIRES_AT};
@@ -13,6 +13,10 @@ pub const REASON_BYTES_MAX: usize = 1 << 10;
 pub const HEADERS_MAX: usize = limits::BATCH_BYTES_DEFAULT as usize / 2;
 /// The header that names the topic of the original record.
 pub const TOPIC_HEADER: &str = "busbar-dlq-topic";
+/// The header with that topic's id, which outlasts a rename and tells the topic from a later one of its name.
+pub const TOPIC_ID_HEADER: &str = "busbar-dlq-topic-id";
+/// The header with the claim under which the group gave the record up. It tells which resets of the group came later.
+pub const CLAIM_HEADER: &str = "busbar-dlq-claim";
 /// The header of a dead letter whose queue had only Kafka's share consumers, which get no replays.
 pub const KAFKA_WORKERS_HEADER: &str = "busbar-dlq-kafka-workers";
 /// The header of a record in a replay topic with the original's offset and, after a space, its timestamp if known.
@@ -81,6 +85,10 @@ pub fn restore_original_position(record: &mut RecordView) {
 pub struct Metadata<'a> {
     pub group: &'a str,
     pub topic: &'a str,
+    /// `None` if the writer has only a replay of the record, and has just lost sight of its topic.
+    pub topic_id: Option<TopicId>,
+    /// See [`CLAIM_HEADER`].
+    pub claim: Option<u64>,
     pub partition: u32,
     pub offset: u64,
     pub timestamp_ms: i64,
@@ -101,6 +109,13 @@ impl Metadata<'_> {
         let mut add = |name: &str, value: String| headers.push((format!("busbar-dlq-{name}"), value.into()));
         add("group", self.group.to_owned());
         add("topic", self.topic.to_owned());
+        // Readers take these two only from behind the topic's name, because the record may be a dead letter itself.
+        if let Some(id) = self.topic_id {
+            add("topic-id", id.to_string());
+        }
+        if let Some(claim) = self.claim {
+            add("claim", claim.to_string());
+        }
         add("partition", self.partition.to_string());
         add("offset", self.offset.to_string());
         add("timestamp", self.timestamp_ms.to_string());

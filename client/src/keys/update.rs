@@ -43,13 +43,13 @@ pub enum UpdateError {
         /// How often the update has decided.
         attempts: u32,
     },
-    /// Retention or a trim may have removed the start of the key's history. Nothing was stored.
+    /// Retention, a trim or a copy may have left out the start of the key's history. Nothing was stored.
     #[error(
-        "the records below offset {log_start} are removed, so the key's history may lack its start; if the rest is \
-         enough to decide, call `accept_truncated_history`"
+        "the partition lacks its oldest records (log start {log_start}), so the key's history may lack its start; if \
+         the rest is enough to decide, call `accept_truncated_history`"
     )]
     Truncated {
-        /// The partition's first retained offset.
+        /// See [`HistoryPage::log_start`](crate::HistoryPage::log_start).
         log_start: u64,
     },
     /// A read or the publish has failed. After [`KeyError::Unknown`], the records may be stored.

@@ -407,8 +407,8 @@ impl RecordQuery {
         let Some(letter) = delivery.dead_letter.clone().filter(|letter| letter.replayed) else { return Ok(()) };
         let Ok(topic) = ReplayTopic { origin: &self.topic, group: &delivery.group }.name() else { return Ok(()) };
 
-        let location = letter.to_string();
-        let search = find_replay(&self.cluster, topic.as_str(), self.partition, &location);
+        let original = (self.partition, self.offset);
+        let search = find_replay(&self.cluster, topic.as_str(), original, (letter.partition, letter.offset));
         let found = crate::time::timeout(STEP_TIMEOUT, search).await.map_err(|_| "its search took too long")?;
         let Some(offset) = found.map_err(|error| error.to_string())? else { return Ok(()) };
 
@@ -425,9 +425,10 @@ impl RecordQuery {
 
     async fn search(&self, topic: &str, record: &StoredRecord) -> Search {
         Search::run(&self.cluster, topic, |letter| {
-            // A deleted topic of the same name had other records at the same offsets.
+            // The offset may have had another record before a restore, or in an earlier topic of a letter without an id.
             let is_same = letter.timestamp_ms.zip(record.timestamp_ms).is_none_or(|(one, other)| one == other);
-            (letter.partition, letter.offset) == (self.partition, self.offset) && letter.topic == self.topic && is_same
+            let is_from_topic = letter.topic == self.topic && !letter.is_topic_deleted;
+            (letter.partition, letter.offset) == (self.partition, self.offset) && is_from_topic && is_same
         })
         .await
     }

@@ -143,7 +143,7 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
 }
 
 /// Polls the future at most `steps` times and then drops it.
-async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut left = steps;
     poll_fn(|cx| {

@@ -321,7 +321,14 @@ export interface DeadLetterTopic {
 export interface DeadLetter extends StoredRecord {
   replayed: boolean;
   discarded: boolean;
-  metadata: Position & { group: string; attempts: number; reason: string; last: Int | null; policy?: string | null };
+  metadata: Position & {
+    group: string;
+    topic_deleted: boolean;
+    attempts: number;
+    reason: string;
+    last: Int | null;
+    policy?: string | null;
+  };
 }
 
 export interface DeadLetterPage {
@@ -336,6 +343,10 @@ export interface Replay {
   homeless: number;
   unverified: number;
   denied: number;
+  repeated: number;
+  superseded: number;
+  finished: number;
+  due_again: number;
   refused: number;
   to: { topic: string; group?: string; letters: number }[];
   warnings: string[];

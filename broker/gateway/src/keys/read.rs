@@ -56,7 +56,8 @@ struct KeyHistory {
     /// Null if the key is absent.
     #[schema(required)]
     current_version: Option<String>,
-    /// The partition's first stored offset. Above 0, retention or a trim may have removed the history's start.
+    /// The partition's first stored offset. Above 0, retention or a trim may have removed the history's start. A copy
+    /// of a topic that had lost records reports at least 1.
     log_start: u64,
     /// Whether the topic is compacted, so that the history has only the key's last record.
     compacted: bool,

@@ -9,7 +9,7 @@ use busbar_broker::service::{
 };
 use busbar_macros::grpc_service;
 use busbar_proto::{
-    Offset, PartitionId,
+    Offset, PartitionId, limits,
     ops::{
         CreateGroupRequest, CreateGroupResponse, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest,
         ForgetTopicResponse, LiftEvictionsRequest, LiftEvictionsResponse, PrepareReplayRequest, PrepareReplayResponse,
@@ -21,7 +21,8 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 
-const REQUEST_BYTES_MAX: usize = (4 << 10) + busbar_proto::limits::FILTER_BYTES_MAX;
+/// A record of a `PrepareReplayRequest` takes at most 32 bytes.
+const REQUEST_BYTES_MAX: usize = (4 << 10) + limits::FILTER_BYTES_MAX + 32 * limits::REREAD_RECORDS_MAX;
 
 pub(super) struct GroupOffsetsService {
     broker: Arc<Broker>,
@@ -107,6 +108,11 @@ impl GroupOffsets for GroupOffsetsService {
         let (context, request) = convert::split(request);
         let group = validate::group_name(&request.group)?;
         let topic = validate::topic_name(&request.topic)?;
-        Ok(Response::new(self.broker.replays.prepare(&context, &group, &topic, request.dry_run).await?))
+        let replays = &self.broker.replays;
+        if !request.records.is_empty() {
+            return Ok(Response::new(replays.find_rereads(&context, &group, &topic, &request.records).await?));
+        }
+
+        Ok(Response::new(replays.prepare(&context, &group, &topic, &request.topic_id, request.dry_run).await?))
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{
     CommitEntry, Committed, GroupShard, Outcome, PartitionKey, ResetEntry, TOPIC_BYTES, Topic, TopicView, active,
-    refusal, state::POSITION_BYTES, topic_view,
+    passes, refusal, state::POSITION_BYTES, topic_view,
 };
 
 /// The largest offset that a log can have.
@@ -118,6 +118,7 @@ pub(super) fn reset(
         shard.check_offsets_fit(name, new * POSITION_BYTES + topics + grown)?;
     }
 
+    let passes = passes::after_reset(shard, name, entries, kept, new * POSITION_BYTES + topics + grown);
     topic_view::apply_view(shard, seen);
     shard.change(name, |group, _| {
         for ResetEntry { key, offset } in entries {
@@ -125,6 +126,7 @@ pub(super) fn reset(
             let committed = kept.get(key).cloned().unwrap_or(plain);
             group.take_pending(*key);
             group.set_committed(*key, committed, (ClaimId::new(0), CommitNumber::new(0)));
+            group.set_passes(*key, passes.get(key).cloned().unwrap_or_default());
         }
         group.restart_readers(entries.iter().map(|entry| entry.key));
     });

@@ -73,12 +73,15 @@ pub struct Position {
     /// What a Kafka client has committed in place of an offset, such as -2 for "the earliest". Only clients give it a
     /// meaning. Invariant: it is set exactly if there is `metadata` and nothing is `committed`.
     pub negative_offset: Option<i64>,
+    /// What the group has read since its last resets.
+    pub passes: Vec<super::Pass>,
 }
 
 impl Position {
     pub(super) fn bytes(&self) -> usize {
         let state = self.committed.as_ref().map_or(0, |committed| committed.state.len());
-        POSITION_BYTES + state + self.metadata.as_ref().map_or(0, OffsetMetadata::bytes)
+        let metadata = self.metadata.as_ref().map_or(0, OffsetMetadata::bytes);
+        POSITION_BYTES + state + metadata + super::passes::bytes_of(&self.passes)
     }
 
     fn is_needed(&self) -> bool {

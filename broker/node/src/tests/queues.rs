@@ -146,7 +146,7 @@ async fn a_replay_is_refused_while_a_queue_has_only_kafka_workers() {
             leader.queues.exchange(&CONTEXT, &worker, exchange.clone()).await?;
         }
         let is_dry_run = true;
-        broker.replays.prepare(&CONTEXT, &group(), &topic, is_dry_run).await
+        broker.replays.prepare(&CONTEXT, &group(), &topic, &[], is_dry_run).await
     };
     lease_as(&cluster, TOPIC, WorkerKind::Kafka).await;
 

@@ -173,6 +173,30 @@ impl Topics<'_> {
         Ok(Some(Plan { removed: removed.unwrap_or(0), ..plan }))
     }
 
+    /// Copies the records, and marks the target as truncated if it lacks older ones. `is_truncated` is the source's mark.
+    async fn copy_and_mark(
+        &self,
+        plan: &Plan,
+        scope: &CopyScope,
+        target: &Stored,
+        is_truncated: bool,
+    ) -> anyhow::Result<ShadowStats> {
+        let Self { from, to, reporter, .. } = *self;
+        let admin = self.target.admin();
+        // Once the copy has begun, the source may lose records that the target has.
+        let is_empty = target.offsets.iter().all(|offsets| offsets.end == 0);
+        let lacks_start = is_truncated || (is_empty && scope.offsets.iter().any(|offsets| offsets.start > 0));
+        if lacks_start {
+            settings::mark_truncated(&admin, &target.topic, reporter).await?;
+        }
+
+        let stats = self.copy(plan, scope).await.with_context(|| format!("can't copy {from} to {to}"))?;
+        if stats.removed > 0 && !lacks_start {
+            settings::mark_truncated(&admin, &target.topic, reporter).await?;
+        }
+        Ok(stats)
+    }
+
     async fn copy(&self, plan: &Plan, scope: &CopyScope) -> anyhow::Result<ShadowStats> {
         let Self { from, to, .. } = self;
         let compression = source::compression(self, scope).await?;
@@ -227,7 +251,7 @@ pub async fn run(topics: &Topics<'_>, options: &CopyOptions) -> anyhow::Result<C
     scope.by_key = target.topic.key_index && !described.key_index && described.partitions.len() > 1;
     let (copied, removed) = match &plan {
         Some(plan) => {
-            let stats = topics.copy(plan, &scope).await.with_context(|| format!("can't copy {from} to {to}"))?;
+            let stats = topics.copy_and_mark(plan, &scope, &target, settings.is_truncated).await?;
             (stats.copied, stats.removed)
         }
         None => (0, topics.removed_earlier(&target).await?),

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use busbar_client::{Admin, Durability, Retention, TopicChanges, TopicOptions, v1};
+use busbar_client::{Admin, Durability, Reason, Retention, TopicChanges, TopicOptions, v1};
 use busbar_proto::{
     limits::LARGE_BATCH_BYTES_MAX,
     topic_configs::{
-        BACKUP, IGNORED_CONFIGS, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, MATCH_PATTERNS,
-        MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, UPLOAD_WITHIN_MS,
+        BACKUP, HISTORY_TRUNCATED, IGNORED_CONFIGS, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
+        MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, UPLOAD_WITHIN_MS,
     },
 };
 
@@ -27,6 +27,8 @@ pub(super) struct Settings {
     partitions: u32,
     config: v1::TopicConfig,
     pub(super) key_index: bool,
+    /// Whether the source is itself a copy that lacks the oldest records.
+    pub(super) is_truncated: bool,
     remote: BTreeMap<String, String>,
     deferred: BTreeMap<String, String>,
 }
@@ -48,7 +50,8 @@ impl Settings {
             configs.partition(|(name, _)| REMOTE_CONFIGS.contains(&name.as_str()));
         deferred.insert(MAX_MESSAGE_BYTES.to_owned(), config.max_batch_bytes.to_string());
         let key_index = source.key_index || adds_key_index;
-        Ok(Self { partitions: source.partitions.len() as u32, config, key_index, remote, deferred })
+        let is_truncated = deferred.remove(HISTORY_TRUNCATED).is_some_and(|value| value == "true");
+        Ok(Self { partitions: source.partitions.len() as u32, config, key_index, is_truncated, remote, deferred })
     }
 
     /// Creates an open target. Another cluster may have fewer nodes and no bucket, so it decides on both.
@@ -125,6 +128,29 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// Notes on a target that it lacks older records. Its offsets begin at 0, so they don't show that as the source's do.
+pub(super) async fn mark_truncated(
+    admin: &Admin,
+    target: &v1::DescribeTopicResponse,
+    reporter: &dyn Reporter,
+) -> anyhow::Result<()> {
+    let name = target.name.as_str();
+    let configs = BTreeMap::from([(HISTORY_TRUNCATED.to_owned(), Some(true.to_string()))]);
+    let note = match admin.alter_topic(name, TopicChanges { configs, ..TopicChanges::default() }).await {
+        Ok(_) => format!("notice: {name} lacks older records, so a key's history there is reported as truncated"),
+        // The target's cluster runs a release that does not know the config.
+        Err(error) if error.reason() == Some(Reason::InvalidArgument) => format!(
+            "warning: {name} lacks older records, but a key's history there looks complete until its cluster is \
+             upgraded and you run `busbar topic config {name} --set {HISTORY_TRUNCATED}=true`"
+        ),
+        Err(error) => return Err(error.into()),
+    };
+    if target.key_index {
+        reporter.note(&note);
+    }
+    Ok(())
 }
 
 pub(super) fn is_compacted(config: &v1::TopicConfig) -> bool {

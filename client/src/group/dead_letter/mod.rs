@@ -12,14 +12,14 @@ use busbar_delivery::{
     window::DlqEntry,
 };
 use busbar_proto::{
-    Reason, TopicSelection,
+    Reason, TopicId, TopicSelection,
     derived::{DerivedTopic, origin_of_dead_letters},
     policy::PolicyRef,
 };
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 
-use super::partition::reader::BufferedRecord;
+use super::partition::{AssignedPartition, reader::BufferedRecord};
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
     companion_topic,
@@ -221,6 +221,8 @@ impl DlqProducers {
     /// The error says why the record can't have one.
     pub(super) fn letter(
         &self,
+        owned: &AssignedPartition,
+        topic_id: Option<TopicId>,
         dlq_entry: &DlqEntry<'_, BufferedRecord>,
         policy: Option<&PolicyRef>,
     ) -> Result<Record, String> {
@@ -238,6 +240,8 @@ impl DlqProducers {
         let metadata = Metadata {
             group: &self.group,
             topic: record.topic(),
+            topic_id,
+            claim: Some(owned.claim.number),
             partition: record.partition(),
             offset: record.offset(),
             timestamp_ms: record.timestamp_ms(),

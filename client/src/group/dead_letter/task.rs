@@ -208,13 +208,14 @@ impl DlqTask {
         offset: Offset,
         max_deliveries_policy: Option<&'a PolicyRef>,
     ) -> Option<Letter<'a>> {
+        let topic_id = owned.source_id();
         let letter = owned.with_window(|window| {
             let entry: DlqEntry<'_, BufferedRecord> = window.dlq_entry(offset)?;
             if entry.is_poison() {
                 solo::log_poison(&owned.topic, owned.claim.partition, offset);
             }
             let policy = if entry.exhausted { max_deliveries_policy } else { None };
-            let record = self.member.dlq.letter(&entry, policy);
+            let record = self.member.dlq.letter(owned, topic_id, &entry, policy);
             Some(Letter { record, policy, reason: entry.reason })
         });
         letter.flatten()

@@ -266,6 +266,11 @@ impl AssignedPartition {
         self.origin.as_ref().unwrap_or(&self.topic)
     }
 
+    /// The id of [`Self::source`]. A partition of a replay topic knows it only while the member has its twin.
+    pub(super) fn source_id(&self) -> Option<busbar_proto::TopicId> {
+        if self.origin.is_some() { self.twin_in_origin().map(|twin| twin.claim.topic) } else { Some(self.claim.topic) }
+    }
+
     /// The fencing token for the application. A replay is shown in its twin's partition, so it has that claim.
     pub(super) fn shown_claim(&self) -> u64 {
         self.twin_in_origin().map_or(self.claim.number, |twin| twin.claim.number)

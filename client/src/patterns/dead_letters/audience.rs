@@ -12,11 +12,12 @@ use std::{
 
 use busbar_delivery::dead_letter::KAFKA_WORKERS_HEADER;
 use busbar_proto::{
-    Reason, Refusal, TopicName,
+    Reason, Refusal, TopicId, TopicName,
     derived::ReplayTopic,
     limits::TOPICS_MAX,
     ops::{PrepareReplayRequest, PrepareReplayResponse},
 };
+use bytes::Bytes;
 
 use super::{
     DeadLetterError, DeadLetterMetadata, DeadLetterRecord, ReplayReport,
@@ -85,7 +86,12 @@ impl Audience {
                 report.denied += 1;
                 return Ok(None);
             }
-            return Ok(self.admit_to(Ok(topic.clone()), report).await?);
+            return Ok(self.admit_to(Ok(topic.clone()), None, report).await?);
+        }
+
+        if metadata.is_topic_deleted {
+            report.homeless += 1;
+            return Ok(None);
         }
 
         let is_trusted = target.topic_for(metadata).is_ok_and(|topic| target.names(&topic));
@@ -99,7 +105,8 @@ impl Audience {
             return Ok(None);
         }
 
-        let Some(topic) = self.admit_to(target.topic_for(metadata), report).await? else { return Ok(None) };
+        let admitted = self.admit_to(target.topic_for(metadata), letter.origin().id(), report).await?;
+        let Some(topic) = admitted else { return Ok(None) };
         // The coordinator knows the kind of a queue's workers only while they run.
         let is_stopped = self.prepared.get(&topic).is_some_and(|it| it.as_ref().is_ok_and(|status| !status.is_running));
         if is_stopped && letter.header(KAFKA_WORKERS_HEADER).is_some() {
@@ -119,7 +126,8 @@ impl Audience {
     ) -> Result<bool, DeadLetterError> {
         let Some(originals) = &mut self.originals else { return Ok(true) };
         for letter in letters {
-            if letter.metadata().topic != topic || originals.compare(letter).await? != Original::Same {
+            let is_from_topic = letter.metadata().topic == topic && !letter.metadata().is_topic_deleted;
+            if !is_from_topic || originals.compare(letter).await? != Original::Same {
                 return Ok(false);
             }
         }
@@ -151,10 +159,11 @@ impl Audience {
     async fn admit_to(
         &mut self,
         topic: Result<String, Refusal>,
+        origin: Option<TopicId>,
         report: &mut ReplayReport,
     ) -> Result<Option<String>, ClientError> {
         let refusal = match topic {
-            Ok(topic) => match self.prepare(&topic).await? {
+            Ok(topic) => match self.prepare(&topic, origin).await? {
                 None => return Ok(Some(topic)),
                 Some(refusal) => refusal,
             },
@@ -169,20 +178,15 @@ impl Audience {
         Ok(None)
     }
 
-    /// Prepares `topic` once, if it is a replay topic. Returns why its group can't get records.
-    async fn prepare(&mut self, topic: &str) -> Result<Option<Refusal>, ClientError> {
+    /// Prepares `topic` once, if it is a replay topic. Returns why its group can't get records. `origin` is the id
+    /// that the replay topic's origin must have.
+    async fn prepare(&mut self, topic: &str, origin: Option<TopicId>) -> Result<Option<Refusal>, ClientError> {
         let Some(replays) = ReplayTopic::of(topic) else { return Ok(None) };
         if let Some(known) = self.prepared.get(topic) {
             return Ok(known.as_ref().err().cloned());
         }
 
-        let is_about_group = |reason| {
-            matches!(
-                reason,
-                Reason::UnknownGroup | Reason::UnknownTopic | Reason::InvalidArgument | Reason::InvalidName
-            )
-        };
-        let result = match ask_coordinator(&self.cluster, replays, self.is_dry_run).await {
+        let result = match ask_coordinator(&self.cluster, replays, origin, self.is_dry_run).await {
             Err(ClientError::Refused(refusal)) if is_about_group(refusal.reason) => Err(refusal),
             response => Ok(response?),
         };
@@ -259,11 +263,11 @@ impl Audience {
 
             // A dry run has created no topic that members could find.
             let is_undecided = |status: &PrepareReplayResponse| status.is_running && !status.is_receiving;
-            let mut status = *first;
+            let mut status = first.clone();
             while !self.is_dry_run && is_undecided(&status) && self.cluster.env.now() < deadline {
                 crate::time::sleep(DISCOVERY_INTERVAL).await;
                 let is_dry_run = true;
-                status = ask_coordinator(&self.cluster, replays, is_dry_run).await.unwrap_or(status);
+                status = ask_coordinator(&self.cluster, replays, None, is_dry_run).await.unwrap_or(status);
             }
 
             let cause = if !status.is_running {
@@ -281,6 +285,11 @@ impl Audience {
     }
 }
 
+/// Whether a coordinator's refusal concerns only one group or topic, so that other dead letters can be replayed.
+pub(super) fn is_about_group(reason: Reason) -> bool {
+    matches!(reason, Reason::UnknownGroup | Reason::UnknownTopic | Reason::InvalidArgument | Reason::InvalidName)
+}
+
 fn count_refusal(report: &mut ReplayReport, cause: String) {
     let has_room = report.refused.len() < REFUSALS_MAX || report.refused.contains_key(&cause);
     let cause = if has_room { cause } else { "other groups refuse them too".to_owned() };
@@ -291,11 +300,13 @@ fn count_refusal(report: &mut ReplayReport, cause: String) {
 async fn ask_coordinator(
     cluster: &Cluster,
     replays: ReplayTopic<'_>,
+    origin: Option<TopicId>,
     is_dry_run: bool,
 ) -> Result<PrepareReplayResponse, ClientError> {
     let mut request = PrepareReplayRequest::default();
     request.group = replays.group.to_owned();
     request.topic = replays.origin.to_owned();
+    request.topic_id = origin.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
     request.dry_run = is_dry_run;
 
     cluster.ask("prepare the replay", &request).await

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use super::{
     DeadLetterError, DeadLetterFilter, DeadLetters,
-    journal::History,
+    journal::{DISCARDED, History},
     replay::{ENTRY_RECORDS_MAX, Replay},
     rights::Rights,
 };
@@ -77,7 +77,7 @@ fn discard(dead: &DeadLetters, filter: DeadLetterFilter) -> BoxFuture<'_, Result
 
         announce(dead, selection.report.discarded).await?;
         for (partition, offsets) in selection.entries {
-            journal.mark_discarded(partition, offsets).await?;
+            journal.mark(DISCARDED, partition, offsets).await?;
         }
         Ok(selection.report)
     })

@@ -1,12 +1,13 @@
 //! Counts what a replay would publish.
 //!
-//! Compacted targets are named because a replayed record would overwrite a newer value of its key there.
+//! Compacted targets are named because a replayed record becomes the value of its key there.
 
 use futures::future::BoxFuture;
 
 use super::{
     DeadLetterError, DeadLetterFilter, DeadLetters, GroupReplay, ReplayReport,
     audience::Audience,
+    survey::Survey,
     target::{Target, only_letter},
 };
 use crate::{
@@ -61,10 +62,17 @@ fn plan(
 
         let is_dry_run = true;
         let mut audience = Audience::open(&dead.cluster, is_dry_run).await?;
-        let mut letters = dead.read(filter).await?;
+        let history = dead.history().await?;
+        let mut letters = dead.read_with(history.clone(), filter).await?;
+        let mut survey = Survey::new(dead, &target, history, letters.selection());
         let mut report = ReplayReport::default();
         while let Some(letter) = letters.next().await? {
+            if let Some(omission) = survey.omission(&letter).await? {
+                omission.count_in(&mut report);
+                continue;
+            }
             let Some(topic) = audience.admit(&target, &letter, &mut report).await? else { continue };
+            survey.note_published(&letter);
             audience.note(&topic, letter.metadata());
             *report.to.entry(topic).or_default() += 1;
         }

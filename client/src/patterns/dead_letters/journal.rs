@@ -19,7 +19,11 @@
 //! published with. A stored entry of 0.1.0 lacks it. The header `busbar-dlq-corrected` says that the record gets
 //! another value, which the journal does not hold.
 //!
-//! An entry with the target `(discarded)` gives up its dead letters, and publishes nothing.
+//! The header `busbar-dlq-target-id` has the target's id, so that a replay is resumed there after a rename. Entries from
+//! releases before 0.8.0 lack it.
+//!
+//! Two targets publish nothing. An entry with `(discarded)` gives up its dead letters. One with `(repeated)` counts them
+//! as replayed, because another dead letter of the same record is.
 //!
 //! After a restore, an entry with an earlier id applies to the dead letters that the restore has brought back. The
 //! journal may have reached the bucket before the replayed records did. So the record that closes an entry has the
@@ -28,12 +32,15 @@
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use busbar_delivery::ranges::Ranges;
-use busbar_proto::{Offset, TopicId};
+use busbar_proto::{Offset, TopicId, derived::ReplayTopic};
 
 use crate::TopicLineage;
 
 /// The header that holds [`Batch::partitions`].
 pub(super) const PARTITIONS_HEADER: &str = "busbar-dlq-partitions";
+
+/// The header that holds [`Batch::to_id`].
+pub(super) const TARGET_ID_HEADER: &str = "busbar-dlq-target-id";
 
 /// The header that is present if [`Batch::is_corrected`].
 pub(super) const CORRECTED_HEADER: &str = "busbar-dlq-corrected";
@@ -43,6 +50,9 @@ pub(super) const STORED_HEADER: &str = "busbar-dlq-stored";
 
 /// The [`Batch::to`] of discarded dead letters. No topic can have this name.
 pub(super) const DISCARDED: &str = "(discarded)";
+
+/// The [`Batch::to`] of dead letters whose record another dead letter replays. No topic can have this name.
+pub(super) const REPEATED: &str = "(repeated)";
 
 /// One record of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +78,9 @@ pub(super) struct Batch {
     /// The partition of the dead-letter topic.
     pub(super) partition: u32,
     pub(super) letters: Ranges,
+    /// The target's name at the time of the entry.
     pub(super) to: String,
+    pub(super) to_id: Option<TopicId>,
     /// The partition count of `to` with which the records' partitions are chosen. Stored in [`PARTITIONS_HEADER`].
     pub(super) partitions: Option<u32>,
     /// The record is published with a corrected value, which only the replay that wrote the entry knows.
@@ -76,6 +88,11 @@ pub(super) struct Batch {
 }
 
 impl Batch {
+    /// A batch with the parts that an entry's text has.
+    pub(super) fn new(of: TopicId, partition: u32, letters: Ranges, to: String) -> Self {
+        Self { of, partition, letters, to, to_id: None, partitions: None, is_corrected: false }
+    }
+
     /// The part of the batch whose dead letters are in `topic`, if any. The offsets of dead letters that a restore has
     /// lost belong to new dead letters, which were not replayed.
     fn limited_to(self, topic: &TopicLineage) -> Option<Self> {
@@ -165,7 +182,7 @@ impl FromStr for Entry {
         let of = of.parse().map_err(|_| invalid())?;
         let letters = offsets(letters).ok_or_else(invalid)?;
         let partition = partition.parse().map_err(|_| invalid())?;
-        Ok(Self::Replay(Batch { of, partition, letters, to: to.to_owned(), partitions: None, is_corrected: false }))
+        Ok(Self::Replay(Batch::new(of, partition, letters, to.to_owned())))
     }
 }
 
@@ -182,6 +199,8 @@ pub(super) enum LetterState {
 pub(super) struct History {
     /// The replayed offsets by partition, without those of `open`.
     replayed: BTreeMap<u32, Ranges>,
+    /// Those of them that were published for all readers of a topic, by its name and id and their partition.
+    published: BTreeMap<(String, Option<TopicId>, u32), Ranges>,
     /// The discarded offsets by partition.
     discarded: BTreeMap<u32, Ranges>,
     /// The entry that may be unfinished, and its offset in the journal.
@@ -221,6 +240,20 @@ impl History {
         for (start, end) in stored.iter() {
             replayed.insert(start, end);
         }
+
+        if batch.to != REPEATED && ReplayTopic::of(&batch.to).is_none() {
+            let published = self.published.entry((batch.to, batch.to_id, batch.partition)).or_default();
+            for (start, end) in stored.iter() {
+                published.insert(start, end);
+            }
+        }
+    }
+
+    /// The names and ids of the topics for whose readers a finished entry has published this dead letter.
+    pub(super) fn topics_with(&self, partition: u32, offset: u64) -> impl Iterator<Item = (&str, Option<TopicId>)> {
+        self.published.iter().filter_map(move |((name, id, from), letters)| {
+            (*from == partition && letters.contains(Offset::new(offset))).then_some((name.as_str(), *id))
+        })
     }
 
     /// What has become of a dead letter. A replay overrides an earlier discard.
@@ -273,7 +306,7 @@ mod tests {
             for (start, length) in offsets {
                 letters.insert(Offset::new(start), Offset::new(start + length));
             }
-            let batch = Batch { of: NOW, partition, letters: letters.clone(), to, partitions: None, is_corrected: false };
+            let batch = Batch::new(NOW, partition, letters.clone(), to);
             for entry in [Entry::Left(letters), Entry::Replay(batch)] {
                 prop_assert_eq!(entry.to_string().parse(), Ok(entry));
             }

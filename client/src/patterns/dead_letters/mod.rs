@@ -9,6 +9,9 @@
 //! | `report` | what a replay has done and left out |
 //! | `target` | where a replay sends each dead letter |
 //! | `audience` | which dead letters can be replayed, and who gets them |
+//! | `survey`, `candidate` | which dead letters need no replay, because of what has happened since |
+//! | `rereads`, `later_records` | two such causes: a reset of the group; a later record of the key |
+//! | `topic_finder` | the current name of a topic that is stored by its id |
 //! | `replayed` | finds the record that has replayed a dead letter to its group |
 //! | `discard` | marks dead letters that are not to be replayed |
 //! | `originals` | finds forged dead letters |
@@ -17,20 +20,24 @@
 //! | `error` | the error type |
 
 mod audience;
+mod candidate;
 mod discard;
 mod dry_run;
 mod error;
 mod journal;
+mod later_records;
 mod originals;
 mod reader;
 mod record;
 mod replay;
 mod replayed;
 mod report;
-mod restored_targets;
+mod rereads;
 mod rights;
 mod routing;
+mod survey;
 mod target;
+mod topic_finder;
 
 use std::sync::Arc;
 

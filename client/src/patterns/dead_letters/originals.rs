@@ -185,9 +185,13 @@ impl Cursor {
 
 /// Whether a record is forbidden or undecodable, so that another attempt would not help.
 fn is_unreadable(error: &DeadLetterError) -> bool {
+    is_forbidden(error) || matches!(error, DeadLetterError::Consume(ConsumeError::Undecodable { .. }))
+}
+
+/// Whether the caller may not read a topic.
+pub(super) fn is_forbidden(error: &DeadLetterError) -> bool {
     match error {
         DeadLetterError::Client(error) => is_denied(error),
-        DeadLetterError::Consume(ConsumeError::Undecodable { .. }) => true,
         DeadLetterError::Consume(ConsumeError::Refused { refusal, .. }) => {
             refusal.error_code() == Some(ErrorCode::PermissionDenied)
         }
@@ -199,8 +203,13 @@ pub(super) fn is_denied(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(refusal) if refusal.error_code() == Some(ErrorCode::PermissionDenied))
 }
 
+/// Whether a header of this name is the same in a record and in its dead letters.
+pub(super) fn is_kept(name: &str) -> bool {
+    !name.starts_with(HEADER_PREFIX) && !CHANGED_HEADERS.contains(&name)
+}
+
 fn is_same(letter: &DeadLetterRecord, original: &ConsumedRecord) -> bool {
-    let is_kept = |(name, _): &(&str, &Bytes)| !name.starts_with(HEADER_PREFIX) && !CHANGED_HEADERS.contains(name);
+    let is_kept = |(name, _): &(&str, &Bytes)| is_kept(name);
     // A dead letter has its time headers under other names, so a replay never sets them.
     let has_times = letter.header(DELIVER_AT).is_some() || letter.header(EXPIRES_AT).is_some();
     letter.original_key() == original.key()

@@ -4,7 +4,7 @@
 //! Replayed dead letters stay in their topic. So only the replay journal tells which dead letters were replayed. A
 //! replay writes a journal entry before each group of records, and the next journal record closes that entry.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use busbar_proto::{Reason, derived::DerivedTopic};
 use futures::future::BoxFuture;
@@ -13,13 +13,15 @@ use super::{
     DeadLetters,
     error::DeadLetterError,
     journal::{self, Entry, History},
-    record::DeadLetterRecord,
-    restored_targets::RestoredTargets,
+    record::{DeadLetterRecord, Origin},
+    topic_finder::{TopicFinder, Whereabouts},
 };
 use crate::{
     TopicLineage,
-    cluster::Cluster,
+    consumer::ConsumedRecord,
+    error::ClientError,
     patterns::{
+        positions::Positions,
         resumable::number_in,
         scan::{self, Span, bounds, id_of, stable_bounds},
     },
@@ -65,7 +67,9 @@ impl DeadLetterFilter {
         self
     }
 
-    /// Keeps only the dead letters whose [original record](crate::DeadLetterMetadata::topic) is from this topic.
+    /// Keeps only the dead letters whose [original record](crate::DeadLetterMetadata::topic) is from the topic that
+    /// has this name now, or had this [id](crate::DeadLetterMetadata::topic_id). The name of a deleted topic selects its
+    /// dead letters until another topic takes that name.
     #[must_use]
     pub fn of_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = Some(topic.into());
@@ -129,9 +133,13 @@ impl DeadLetterFilter {
         self.newest.filter(|_| is_selected).map_or(0, |records| held.saturating_sub(records))
     }
 
+    pub(super) fn is_only_pending(&self) -> bool {
+        self.only_pending
+    }
+
     fn matches(&self, letter: &DeadLetterRecord) -> bool {
         let by_group = self.group.as_ref().is_none_or(|group| *group == letter.metadata().group);
-        let by_topic = self.topic.as_ref().is_none_or(|topic| *topic == letter.metadata().topic);
+        let by_topic = self.topic.as_ref().is_none_or(|topic| is_from(letter, topic));
         let by_position = self.among.as_ref().is_none_or(|all| all.contains(&(letter.partition(), letter.offset())));
         let by_reason = self.reason.as_deref().is_none_or(|text| letter.metadata().reason.contains(text));
         let by_state = !self.only_pending || letter.is_pending();
@@ -178,6 +186,12 @@ impl DeadLetterFilter {
     }
 }
 
+fn is_from(letter: &DeadLetterRecord, topic: &str) -> bool {
+    let metadata = letter.metadata();
+    let has_name = metadata.topic == topic && letter.origin() != Origin::Deleted { is_name_reused: true };
+    has_name || metadata.topic_id.is_some_and(|id| topic.parse().ok() == Some(id))
+}
+
 pub(super) type Scan = scan::Scan<DeadLetterError>;
 
 /// Reads the dead letters that a topic held when reading started.
@@ -196,6 +210,9 @@ pub(super) type Scan = scan::Scan<DeadLetterError>;
 #[derive(Debug)]
 pub struct DeadLetterReader {
     scan: Scan,
+    topics: TopicFinder,
+    /// A dead letter whose topic is being looked up. It stays here if the call is cancelled.
+    held: Option<DeadLetterRecord>,
     history: History,
     filter: DeadLetterFilter,
     others: u64,
@@ -205,8 +222,17 @@ pub struct DeadLetterReader {
 }
 
 impl DeadLetterReader {
-    pub(super) fn new(scan: Scan, history: History, filter: DeadLetterFilter) -> Self {
-        Self { scan, history, filter, others: 0, unread: 0, ends: Vec::new() }
+    pub(super) fn new(dead: &DeadLetters, spans: Vec<Span>, history: History, filter: DeadLetterFilter) -> Self {
+        let scan = Scan::new(&dead.cluster, &dead.topic, spans);
+        let topics = TopicFinder::new(&dead.cluster, &dead.topic);
+        Self { scan, topics, held: None, history, filter, others: 0, unread: 0, ends: Vec::new() }
+    }
+
+    /// A filter that selects this reader's dead letters, and none that arrive later.
+    pub(super) fn selection(&self) -> DeadLetterFilter {
+        let mut filter = self.filter.clone();
+        filter.before.get_or_insert_with(|| self.ends.clone());
+        filter
     }
 
     /// Returns the next dead letter in partition and offset order, or `None` after the last one. Cancel safe.
@@ -214,15 +240,22 @@ impl DeadLetterReader {
     /// # Errors
     /// The topic cannot be read.
     pub async fn next(&mut self) -> Result<Option<DeadLetterRecord>, DeadLetterError> {
-        while let Some(record) = self.scan.next().await? {
-            let state = self.history.state(record.partition(), record.offset());
-            match DeadLetterRecord::new(record, state) {
-                Some(letter) if self.filter.matches(&letter) => return Ok(Some(letter)),
-                Some(_) => {}
-                None => self.others += 1,
+        loop {
+            if let Some(letter) = &mut self.held
+                && let Some(id) = letter.metadata().topic_id
+            {
+                let whereabouts = self.topics.find(&letter.metadata().topic, id).await?;
+                letter.set_origin(id, whereabouts);
             }
+            if let Some(letter) = self.held.take().filter(|letter| self.filter.matches(letter)) {
+                return Ok(Some(letter));
+            }
+
+            let Some(record) = self.scan.next().await? else { return Ok(None) };
+            let state = self.history.state(record.partition(), record.offset());
+            self.held = DeadLetterRecord::new(record, state);
+            self.others += u64::from(self.held.is_none());
         }
-        Ok(None)
     }
 
     /// The number of records read so far that are not dead letters.
@@ -268,8 +301,8 @@ impl DeadLetters {
             ends[partition] = span.to;
         }
 
-        let spans = spans.into_iter().filter_map(|span| filter.narrowed(span));
-        let letters = DeadLetterReader::new(Scan::new(&self.cluster, &self.topic, spans), history, filter);
+        let spans = spans.into_iter().filter_map(|span| filter.narrowed(span)).collect();
+        let letters = DeadLetterReader::new(self, spans, history, filter);
         Ok(DeadLetterReader { unread, ends, ..letters })
     }
 
@@ -280,7 +313,7 @@ impl DeadLetters {
             Ok((spans, _)) => {
                 let (_, described) = bounds(&self.cluster, &self.topic).await?;
                 let lineage = TopicLineage::fetch(&self.cluster, id_of(&described)?).await?;
-                history(&self.cluster, &journal, spans, &lineage).await
+                history(self, &journal, spans, &lineage).await
             }
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => Ok(History::default()),
             Err(error) => Err(error.into()),
@@ -288,21 +321,21 @@ impl DeadLetters {
     }
 }
 
-/// Reads a replay journal. `topic` is the dead-letter topic.
+/// Reads a replay journal. `topic` is the lineage of the dead-letter topic.
 ///
 /// A restore from the bucket gives a topic a new id, and may lose the newest records. The journal may then list a
 /// replay whose records the target no longer has. Such an entry counts as `Gone`, so its dead letters are pending
 /// again.
 pub(super) async fn history(
-    cluster: &Arc<Cluster>,
+    dead: &DeadLetters,
     journal: &str,
     spans: Vec<Span>,
     topic: &TopicLineage,
 ) -> Result<History, DeadLetterError> {
     // Entries go to partition 0, even if the journal has been given more.
-    let mut scan = Scan::new(cluster, journal, spans.into_iter().filter(|span| span.partition == 0));
+    let mut scan = Scan::new(&dead.cluster, journal, spans.into_iter().filter(|span| span.partition == 0));
     let mut history = History::default();
-    let mut targets = RestoredTargets::new(cluster);
+    let mut targets = TopicFinder::new(&dead.cluster, &dead.topic);
 
     while let Some(record) = scan.next().await? {
         let wrong =
@@ -310,6 +343,7 @@ pub(super) async fn history(
         let text = std::str::from_utf8(record.value()).map_err(|error| wrong(error.to_string()))?;
         let mut entry = text.parse::<Entry>().map_err(|error| wrong(error.to_string()))?;
         if let Entry::Replay(batch) = &mut entry {
+            batch.to_id = number_in(&record, journal::TARGET_ID_HEADER);
             batch.partitions = number_in(&record, journal::PARTITIONS_HEADER);
             batch.is_corrected = record.header(journal::CORRECTED_HEADER).is_some();
         }
@@ -318,13 +352,32 @@ pub(super) async fn history(
         // an earlier topic id dates from before a restore, which may have lost those records.
         if let Some((_, batch)) = history.unfinished()
             && batch.of != topic.id()
-            && targets.has_lost_records(&batch.to, &record).await?
+            && has_lost_records(&mut targets, &batch.to, &record).await?
         {
             history.add(topic, record.offset(), Entry::Gone);
         }
         history.add(topic, record.offset(), entry);
     }
     Ok(history)
+}
+
+/// Whether `target` was restored without some records of the entry that the journal's record `closing` closes. A
+/// finished replay stays finished if its target is deleted.
+async fn has_lost_records(
+    topics: &mut TopicFinder,
+    target: &str,
+    closing: &ConsumedRecord,
+) -> Result<bool, ClientError> {
+    let Some(stored) = stored_ends(closing) else { return Ok(false) };
+    let found = topics.find(target, stored.topic).await?;
+    Ok(matches!(found, Whereabouts::Found { lineage, .. } if stored.exceed(&lineage)))
+}
+
+/// `None` without the header, which the stored journals of releases before 0.5.0 lack.
+fn stored_ends(record: &ConsumedRecord) -> Option<Positions> {
+    let header = record.header(journal::STORED_HEADER)?;
+    let (topic, offsets) = std::str::from_utf8(header).ok()?.split_once(' ')?;
+    Positions::parse(topic, offsets)
 }
 
 #[cfg(test)]

@@ -3,13 +3,13 @@
 //! Invariant: a replay publishes the original record plus the dead letter's location, and none of the failure metadata.
 //! In a replay topic, the record also names its original's offset and timestamp.
 
-use std::{fmt, ops::Deref};
+use std::{fmt, ops::Deref, str::FromStr};
 
-use busbar_delivery::dead_letter::{ORIGINAL_HEADER, original_position};
-use busbar_proto::{derived::ReplayTopic, policy::PolicyRef};
+use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
+use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};
 use bytes::Bytes;
 
-use super::journal::LetterState;
+use super::{candidate::Position, journal::LetterState, topic_finder::Whereabouts};
 use crate::{consumer::ConsumedRecord, record::Record};
 
 /// The prefix of every metadata header.
@@ -33,6 +33,33 @@ pub struct DeadLetterRecord {
     record: ConsumedRecord,
     metadata: DeadLetterMetadata,
     state: LetterState,
+    origin: Origin,
+}
+
+/// How a dead letter relates to the topic that [`DeadLetterMetadata::topic`] names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Only the name is known. The dead letter has no id, or the caller may not see the topic.
+    Named,
+    /// That topic is the origin, or was restored from it and has the origin's records below `shared_end`.
+    Found { id: TopicId, shared_end: u64 },
+    /// The origin is gone.
+    Deleted { is_name_reused: bool },
+}
+
+impl Origin {
+    pub(super) fn id(self) -> Option<TopicId> {
+        if let Self::Found { id, .. } = self { Some(id) } else { None }
+    }
+
+    /// The offset from which the topic's partition has other records than the origin had.
+    pub(super) fn shared_end(self) -> u64 {
+        if let Self::Found { shared_end, .. } = self { shared_end } else { u64::MAX }
+    }
+
+    pub(super) fn is_deleted(self) -> bool {
+        matches!(self, Self::Deleted { .. })
+    }
 }
 
 /// The origin and failure history of a dead letter. Times are milliseconds since the Unix epoch.
@@ -48,8 +75,13 @@ pub struct DeadLetterRecord {
 pub struct DeadLetterMetadata {
     /// The group that gave up the record.
     pub group: String,
-    /// The original record's topic.
+    /// The original record's topic, by the name that it has now. For a deleted topic, and without [`Self::topic_id`],
+    /// it is the name at the time of the failure.
     pub topic: String,
+    /// The id that the topic had at the time of the failure. Dead letters from releases before 0.8.0 lack it.
+    pub topic_id: Option<TopicId>,
+    /// Whether the topic with that id is deleted. A topic that has its name now is another one.
+    pub is_topic_deleted: bool,
     /// The original record's partition.
     pub partition: u32,
     /// The original record's offset.
@@ -92,6 +124,8 @@ impl DeadLetterMetadata {
         Some(Self {
             group: text("group")?,
             topic: text("topic")?,
+            topic_id: None,
+            is_topic_deleted: false,
             partition: text("partition")?.parse().ok()?,
             offset: text("offset")?.parse().ok()?,
             timestamp_ms: text("timestamp").and_then(|text| text.parse().ok()),
@@ -114,8 +148,42 @@ impl DeadLetterMetadata {
 impl DeadLetterRecord {
     /// Returns `None` if the record is not a dead letter.
     pub(super) fn new(record: ConsumedRecord, state: LetterState) -> Option<Self> {
-        let metadata = DeadLetterMetadata::of(|name| record.header(name))?;
-        Some(Self { record, metadata, state })
+        let mut metadata = DeadLetterMetadata::of(|name| record.header(name))?;
+        metadata.topic_id = newest_header(&record, TOPIC_ID_HEADER);
+        Some(Self { record, metadata, state, origin: Origin::Named })
+    }
+
+    /// Notes what has become of the topic with [`DeadLetterMetadata::topic_id`].
+    pub(super) fn set_origin(&mut self, id: TopicId, whereabouts: Whereabouts) {
+        self.origin = match whereabouts {
+            Whereabouts::Found { name, lineage } => {
+                self.metadata.topic = name;
+                Origin::Found { id: lineage.id(), shared_end: lineage.shared_end(id, self.metadata.partition) }
+            }
+            Whereabouts::Hidden => Origin::Named,
+            Whereabouts::Deleted { is_name_reused } => Origin::Deleted { is_name_reused },
+        };
+        self.metadata.is_topic_deleted = self.origin.is_deleted();
+    }
+
+    /// Follows a rename, unless the dead letter has found its topic by the id.
+    pub(super) fn follow_rename(&mut self, from: &str, to: &str) {
+        if self.origin.id().is_none() && self.metadata.topic == from {
+            to.clone_into(&mut self.metadata.topic);
+        }
+    }
+
+    pub(super) fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    /// The claim under which the group gave the record up.
+    pub(super) fn claim(&self) -> Option<u64> {
+        newest_header(&self.record, CLAIM_HEADER)
+    }
+
+    pub(super) fn position(&self) -> Position {
+        (self.partition(), self.offset())
     }
 
     /// The record's origin and failure history.
@@ -176,7 +244,8 @@ impl DeadLetterRecord {
 impl fmt::Display for DeadLetterMetadata {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { group, topic, partition, offset, attempts, reason, .. } = self;
-        write!(f, "offset {offset} of {topic}/{partition}, given up by group {group}")?;
+        let deleted = if self.is_topic_deleted { " (deleted)" } else { "" };
+        write!(f, "offset {offset} of {topic}/{partition}{deleted}, given up by group {group}")?;
         if let Some(attempts) = attempts {
             write!(f, " after {attempts} {}", if *attempts == 1 { "delivery" } else { "deliveries" })?;
         }
@@ -191,9 +260,17 @@ fn is_original(name: &str) -> bool {
     name == REPLAYED_HEADER || !name.starts_with(HEADER_PREFIX)
 }
 
-/// Parses the partition and offset from a [`REPLAYED_HEADER`] header that refers to `topic`.
-pub(super) fn parse_location(topic: &str, header: &[u8]) -> Option<(u32, u64)> {
-    let location = std::str::from_utf8(header).ok()?.strip_prefix(topic)?.strip_prefix('/')?;
+/// Parses a header that older releases don't write. The dead letter of a dead letter has two sets of metadata, and a
+/// header of the earlier set must not fill a gap in the later one.
+fn newest_header<T: FromStr>(record: &ConsumedRecord, wanted: &str) -> Option<T> {
+    let last = record.headers().filter(|(name, _)| *name == wanted || *name == TOPIC_HEADER).last();
+    let (_, value) = last.filter(|(name, _)| *name == wanted)?;
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// Parses the partition and offset from a [`REPLAYED_HEADER`] header. The topic may have another name by now.
+pub(super) fn parse_location(header: &[u8]) -> Option<Position> {
+    let (_, location) = std::str::from_utf8(header).ok()?.split_once('/')?;
     let (partition, offset) = location.split_once('/')?;
     Some((partition.parse().ok()?, offset.parse().ok()?))
 }
@@ -241,9 +318,9 @@ mod tests {
         assert!(is_original(REPLAYED_HEADER));
         assert!(!is_original("busbar-dlq-reason"));
         assert!(!is_original(ENTRY_HEADER));
-        assert_eq!(parse_location("orders.dlq", b"orders.dlq/3/17"), Some((3, 17)));
-        for wrong in ["orders/3/17", "orders.dlq/3", "orders.dlq/x/17", "orders.dlq/3/17/1", ""] {
-            assert_eq!(parse_location("orders.dlq", wrong.as_bytes()), None, "{wrong}");
+        assert_eq!(parse_location(b"orders.dlq/3/17"), Some((3, 17)));
+        for wrong in ["orders.dlq/3", "orders.dlq/x/17", "orders.dlq/3/17/1", ""] {
+            assert_eq!(parse_location(wrong.as_bytes()), None, "{wrong}");
         }
     }
 }

@@ -8,7 +8,11 @@
 //! Invariants: a topic has one replay at a time, and a newer one fences the older. Every record is published under an
 //! entry that names its dead letter. The next entry is written only when all records of the previous one are stored.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use busbar_delivery::ranges::Ranges;
 use busbar_proto::{
@@ -21,13 +25,16 @@ use futures::future::BoxFuture;
 use super::{
     DeadLetters,
     audience::Audience,
+    candidate::Position,
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
-    reader::{self, DeadLetterFilter, DeadLetterReader, Scan},
+    reader::{self, DeadLetterFilter, DeadLetterReader},
     record::{DeadLetterRecord, ENTRY_HEADER},
     report::ReplayReport,
     routing::{Interrupted, partition_of},
+    survey::{Omission, Survey},
     target::{GroupReplay, Target, only_letter, origin_of},
+    topic_finder::{TopicFinder, Whereabouts},
 };
 use crate::{
     TopicLineage,
@@ -64,6 +71,10 @@ impl DeadLetters {
     /// `busbar-dlq-replayed` with the dead letter's location. The dead letters stay in their topic, and the journal
     /// `<topic>.replays` records the replay.
     ///
+    /// A dead letter finds its topic by the id, also after a rename or a restore. The report counts those that need no
+    /// replay: [repeats](ReplayReport::repeated), [superseded](ReplayReport::superseded) ones, and those whose record
+    /// the group has [finished](ReplayReport::finished) after a reset.
+    ///
     /// If a replay is interrupted at any point, the next one resumes it, and publishes no dead letter twice. That holds
     /// as long as the last published record still exists and is at most a week old; otherwise up to 1000 dead letters
     /// may be published again.
@@ -92,8 +103,8 @@ impl DeadLetters {
     }
 
     /// Like [`Self::replay`], but publishes the dead letters to their original topic and partition. **Every group of
-    /// that topic gets them**, and in a [compacted](ReplayReport::compacted) topic they overwrite newer values.
-    /// [`Self::plan_republish`] names those groups and topics.
+    /// that topic gets them**, so a record is stored once, however many groups gave it up. [`Self::plan_republish`] names
+    /// those groups.
     ///
     /// # Errors
     /// As [`Self::replay`].
@@ -178,6 +189,11 @@ pub(super) struct Replay<'a> {
     audience: Audience,
     /// Set only once an interrupted replay is finished, whose records keep their values.
     corrected_value: Option<Bytes>,
+    /// Further dead letters of records that this replay publishes for one group. The journal does not tell them from
+    /// new failures, so they are marked before those records are published. The published one is pending until then.
+    repeats_ahead: BTreeSet<Position>,
+    /// The other repeats, which are marked once all records are stored.
+    repeats_behind: BTreeSet<Position>,
     report: ReplayReport,
 }
 
@@ -212,7 +228,7 @@ impl<'a> Replay<'a> {
 
         let (_, described) = bounds(cluster, &dead.topic).await?;
         let lineage = TopicLineage::fetch(cluster, id_of(&described)?).await?;
-        let history = reader::history(cluster, &name, spans, &lineage).await?;
+        let history = reader::history(dead, &name, spans, &lineage).await?;
         let is_dry_run = false;
         let audience = Audience::open(cluster, is_dry_run).await?;
 
@@ -225,6 +241,8 @@ impl<'a> Replay<'a> {
             producers: BTreeMap::new(),
             audience,
             corrected_value: None,
+            repeats_ahead: BTreeSet::new(),
+            repeats_behind: BTreeSet::new(),
             report: ReplayReport::default(),
         })
     }
@@ -233,23 +251,32 @@ impl<'a> Replay<'a> {
         &self.history
     }
 
-    /// Records that these dead letters are discarded. The journal must have no unfinished entry.
-    pub(super) async fn mark_discarded(&mut self, partition: u32, letters: Ranges) -> Result<(), DeadLetterError> {
-        let to = journal::DISCARDED.to_owned();
-        let entry = Entry::Replay(Batch {
-            of: self.lineage.id(),
-            partition,
-            letters,
-            to,
-            partitions: None,
-            is_corrected: false,
-        });
+    /// Records that these dead letters are [discarded](journal::DISCARDED) or [repeats](journal::REPEATED). The journal
+    /// must have no unfinished entry.
+    pub(super) async fn mark(&mut self, kind: &str, partition: u32, letters: Ranges) -> Result<(), DeadLetterError> {
+        let entry = Entry::Replay(Batch::new(self.lineage.id(), partition, letters, kind.to_owned()));
 
-        // A discard publishes nothing, so the entry is closed at once. The two records share a batch, so that no crash
+        // Nothing is published, so the entry is closed at once. The two records share a batch, so that no crash
         // can separate them.
         let records = [&entry, &Entry::End].map(|entry| Record::new(entry.to_string()).partition(0));
         let delivered = self.journal.deliver(&records).await;
         delivered.map(drop).map_err(|(_, error)| self.journal_error(&entry, error))
+    }
+
+    /// Counts dead letters as replayed, because others of the same records are. All published records must be stored.
+    async fn mark_repeats(&mut self, repeats: BTreeSet<Position>) -> Result<(), DeadLetterError> {
+        if !repeats.is_empty() && self.history.unfinished().is_some() {
+            self.end().await?;
+        }
+
+        let repeats = Vec::from_iter(repeats);
+        for of_partition in repeats.chunk_by(|one, other| one.0 == other.0) {
+            for letters in of_partition.chunks(ENTRY_RECORDS_MAX) {
+                let offsets = ranges_of(letters.iter().map(|(_, offset)| *offset));
+                self.mark(journal::REPEATED, letters[0].0, offsets).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Finishes the last entry of an interrupted replay.
@@ -258,10 +285,10 @@ impl<'a> Replay<'a> {
     /// is asked which records are missing. The missing records go out under the same entry if possible. If the target
     /// now refuses some, or the entry's partition count is unknown, a `Left` marker closes the entry, and a new entry
     /// takes the records that still fit. A record whose corrected value is lost is left too. So is a record for all
-    /// readers of a topic, if this replay is for the failing groups alone.
+    /// readers of a topic, if this replay is for the failing groups alone, and a record that needs no replay by now.
     async fn resume_unfinished(&mut self, target: &Target) -> Result<(), DeadLetterError> {
-        let Some((entry, batch)) = self.history.unfinished().cloned() else { return Ok(()) };
-        let Some(producer) = self.producer_if_exists(&batch.to).await? else {
+        let Some((entry, mut batch)) = self.history.unfinished().cloned() else { return Ok(()) };
+        let Some(producer) = self.producer_of(&batch).await? else {
             // The records already stored were deleted with the topic.
             let offset = self.write(&Entry::Gone).await?;
             self.history.add(&self.lineage, offset, Entry::Gone);
@@ -277,18 +304,26 @@ impl<'a> Replay<'a> {
             counts = vec![count];
         }
 
-        let letters = self.letters_of(&batch).await?;
+        let mut letters = self.letters_of(&batch).await?;
+        let former_name = std::mem::replace(&mut batch.to, producer.topic().to_owned());
+        // The records must go to the same partitions as before, and that depends on whether the target is their origin.
+        for letter in &mut letters {
+            letter.follow_rename(origin_of(&former_name), origin_of(&batch.to));
+        }
+
         let may_publish = !matches!(target, Target::Group(_)) || ReplayTopic::of(&batch.to).is_some();
         // The entry may be forged, so the caller must have named the target, or the target must hold the originals.
         if may_publish && !target.names(&batch.to) && !self.audience.are_from(origin_of(&batch.to), &letters).await? {
             return Err(DeadLetterError::Unfinished { to: batch.to });
         }
 
-        let interrupted = Interrupted { topic: &self.dead.topic, entry, counts: &counts };
+        let interrupted = Interrupted { entry, counts: &counts };
         let missing =
             interrupted.missing(&producer, letters).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
+        let obsolete = Box::pin(Survey::obsolete_among(self.dead, &Target::Topic(batch.to.clone()), &missing)).await?;
         let fits = |letter: &DeadLetterRecord| {
-            may_publish && !batch.is_corrected && producer.fits(&self.longest_record(letter, &batch.to))
+            let is_wanted = may_publish && !batch.is_corrected && !obsolete.contains(&letter.position());
+            is_wanted && producer.fits(&self.longest_record(letter, &batch.to))
         };
         let (missing, refused): (Vec<_>, Vec<_>) = missing.into_iter().partition(fits);
         self.producers.insert(batch.to.clone(), producer);
@@ -313,8 +348,8 @@ impl<'a> Replay<'a> {
     async fn letters_of(&self, batch: &Batch) -> Result<Vec<DeadLetterRecord>, DeadLetterError> {
         let span =
             |(start, end): (Offset, Offset)| Span { partition: batch.partition, from: start.get(), to: end.get() };
-        let scan = Scan::new(&self.dead.cluster, &self.dead.topic, batch.letters.iter().map(span));
-        let mut letters = DeadLetterReader::new(scan, History::default(), DeadLetterFilter::all());
+        let spans = batch.letters.iter().map(span).collect();
+        let mut letters = DeadLetterReader::new(self.dead, spans, History::default(), DeadLetterFilter::all());
         let mut found = Vec::new();
         while let Some(letter) = letters.next().await? {
             found.push(letter);
@@ -329,14 +364,27 @@ impl<'a> Replay<'a> {
         let mut waiting: Vec<DeadLetterRecord> = Vec::new();
         let mut batch_set = BatchSet::default();
         let mut waiting_for = String::new();
+        let mut survey = Survey::new(self.dead, target, self.history.clone(), letters.selection());
 
         while let Some(letter) = letters.next().await? {
+            if let Some(omission) = survey.omission(&letter).await? {
+                omission.count_in(&mut self.report);
+                if omission == Omission::Repeated && letter.is_pending() {
+                    self.repeats_behind.insert(letter.position());
+                }
+                continue;
+            }
             let Some(destination) = self.audience.admit(target, &letter, &mut self.report).await? else {
                 continue;
             };
 
             let record = self.longest_record(&letter, &destination);
             let producer = self.producer(&destination).await?;
+            // Another topic may have taken the origin's name since the dead letter was read.
+            if matches!(target, Target::Origin) && letter.origin().id().is_some_and(|id| id != producer.topic_id()) {
+                self.report.homeless += 1;
+                continue;
+            }
             if !producer.fits(&record) {
                 self.report.left_out += 1;
                 continue;
@@ -358,6 +406,9 @@ impl<'a> Replay<'a> {
                 batch_set = BatchSet::default();
                 batch_set.try_add(&topic, partition, &record, batch_bytes);
             }
+            let is_ahead = letter.is_pending() && !target.reaches_all_groups();
+            let repeats = if is_ahead { &mut self.repeats_ahead } else { &mut self.repeats_behind };
+            repeats.extend(survey.note_published(&letter));
             self.audience.note(&destination, letter.metadata());
             waiting_for = destination;
             waiting.push(letter);
@@ -365,11 +416,12 @@ impl<'a> Replay<'a> {
 
         // The last accepted dead letter is still waiting. If there is none, no entry was written, and none needs an
         // end.
-        if waiting.is_empty() {
-            return Ok(());
+        if !waiting.is_empty() {
+            self.publish(&waiting_for, &waiting).await?;
+            self.end().await?;
         }
-        self.publish(&waiting_for, &waiting).await?;
-        self.end().await
+        let repeats = std::mem::take(&mut self.repeats_behind);
+        self.mark_repeats(repeats).await
     }
 
     /// Writes one journal entry, then publishes its records.
@@ -377,13 +429,19 @@ impl<'a> Replay<'a> {
         let Some(first) = letters.first() else { return Ok(()) };
         // Claim the producer name before the entry exists. A newer replay that resumes the entry then claims the name
         // later, and can't be fenced by this replay.
-        let partitions = self.producer(to).await?.partitions();
+        let producer = self.producer(to).await?;
+        let partitions = producer.partitions();
+        let to_id = Some(producer.topic_id());
+
+        let repeats = std::mem::take(&mut self.repeats_ahead);
+        self.mark_repeats(repeats).await?;
 
         let started = Entry::Replay(Batch {
             of: self.lineage.id(),
             partition: first.partition(),
             letters: offsets_of(letters),
             to: to.to_owned(),
+            to_id,
             partitions: Some(partitions),
             is_corrected: self.corrected_value.is_some(),
         });
@@ -448,7 +506,9 @@ impl<'a> Replay<'a> {
     }
 
     async fn end(&mut self) -> Result<(), DeadLetterError> {
-        self.write(&Entry::End).await.map(drop)
+        let offset = self.write(&Entry::End).await?;
+        self.history.add(&self.lineage, offset, Entry::End);
+        Ok(())
     }
 
     /// Writes an entry and returns its offset.
@@ -456,6 +516,9 @@ impl<'a> Replay<'a> {
         let mut record = Record::new(entry.to_string()).partition(0);
         if let Entry::Replay(Batch { partitions: Some(partitions), .. }) = entry {
             record = record.header(journal::PARTITIONS_HEADER, partitions.to_string());
+        }
+        if let Entry::Replay(Batch { to_id: Some(id), .. }) = entry {
+            record = record.header(journal::TARGET_ID_HEADER, id.to_string());
         }
         if let Entry::Replay(Batch { is_corrected: true, .. }) = entry {
             record = record.header(journal::CORRECTED_HEADER, "true");
@@ -481,7 +544,25 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Opens the producer for `to`. Returns `None` if the topic was deleted, with everything published to it.
+    /// Opens the producer for an entry's target, under the name that the topic has now. Returns `None` if the topic was
+    /// deleted, with everything published to it.
+    async fn producer_of(&self, batch: &Batch) -> Result<Option<ResumableProducer>, ClientError> {
+        let Some(id) = batch.to_id else { return self.producer_if_exists(&batch.to).await };
+        match TopicFinder::new(&self.dead.cluster, &self.dead.topic).find(&batch.to, id).await? {
+            Whereabouts::Found { name, lineage } => {
+                let producer = self.open_producer(&name).await?;
+                if producer.topic_id() != lineage.id() {
+                    let message = format!("another topic has just taken the name {name:?}: replay again");
+                    return Err(Refusal::new(Reason::UnknownTopic, message).into());
+                }
+                Ok(Some(producer))
+            }
+            // The brokers then say which right is missing.
+            Whereabouts::Hidden => self.open_producer(&batch.to).await.map(Some),
+            Whereabouts::Deleted { .. } => Ok(None),
+        }
+    }
+
     async fn producer_if_exists(&self, to: &str) -> Result<Option<ResumableProducer>, ClientError> {
         let mut grace = UnknownTopicGrace::new(&self.dead.cluster);
         loop {
@@ -540,11 +621,13 @@ impl<'a> Replay<'a> {
 
 /// Returns the offsets of dead letters from one partition.
 fn offsets_of<'a>(letters: impl IntoIterator<Item = &'a DeadLetterRecord>) -> Ranges {
-    let mut offsets = Ranges::default();
-    letters
-        .into_iter()
-        .for_each(|letter| offsets.insert(Offset::new(letter.offset()), Offset::new(letter.offset() + 1)));
-    offsets
+    ranges_of(letters.into_iter().map(|letter| letter.offset()))
+}
+
+fn ranges_of(offsets: impl Iterator<Item = u64>) -> Ranges {
+    let mut ranges = Ranges::default();
+    offsets.for_each(|offset| ranges.insert(Offset::new(offset), Offset::new(offset + 1)));
+    ranges
 }
 
 fn fenced_or(error: ClientError, topic: &str) -> DeadLetterError {

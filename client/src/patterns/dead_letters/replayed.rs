@@ -2,12 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use busbar_delivery::dead_letter::ORIGINAL_HEADER;
 use busbar_proto::Reason;
+use bytes::Bytes;
 
 use super::{
     DeadLetterError,
+    candidate::Position,
     reader::Scan,
-    record::{ENTRY_HEADER, REPLAYED_HEADER},
+    record::{ENTRY_HEADER, REPLAYED_HEADER, parse_location},
 };
 use crate::{
     cluster::Cluster,
@@ -30,15 +33,26 @@ pub(super) fn replay_id(record: &ConsumedRecord) -> Option<ReplayId> {
     Some((location.to_vec(), entry))
 }
 
-/// The offset of the last replay of the dead letter at `location`, in one partition of a replay topic.
+/// The offset of the last replay of a dead letter, in a replay topic. `original` is the partition and the offset of its
+/// record. The name of the dead-letter topic is not compared, because it may have changed since the replay.
 pub(crate) async fn find_replay(
     cluster: &Arc<Cluster>,
     replay_topic: &str,
-    partition: u32,
-    location: &str,
+    original: (u32, u64),
+    letter: Position,
 ) -> Result<Option<u64>, DeadLetterError> {
-    let index = index_replays(cluster, replay_topic, partition).await?;
-    Ok(index.into_iter().filter(|((replayed, _), _)| replayed == location.as_bytes()).map(|(_, offset)| offset).max())
+    let original_offset = original.1.to_string();
+    let names_original = |header: &Bytes| header.split(|byte| *byte == b' ').next() == Some(original_offset.as_bytes());
+
+    let mut scan = scan_newest(cluster, replay_topic, original.0).await?;
+    let mut last = None;
+    while let Some(record) = scan.next().await? {
+        let location = record.header(REPLAYED_HEADER).and_then(|header| parse_location(header));
+        if location == Some(letter) && record.header(ORIGINAL_HEADER).is_some_and(names_original) {
+            last = Some(record.offset());
+        }
+    }
+    Ok(last)
 }
 
 /// The offsets of the newest replays in one partition of a replay topic. Empty if there is no such topic.
@@ -47,17 +61,19 @@ pub(super) async fn index_replays(
     replay_topic: &str,
     partition: u32,
 ) -> Result<BTreeMap<ReplayId, u64>, DeadLetterError> {
-    let spans = match bounds(cluster, replay_topic).await {
-        Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(BTreeMap::new()),
-        described => described?.0,
-    };
-    let newest = |span: Span| Span { from: span.from.max(span.to.saturating_sub(RECORDS_MAX)), ..span };
-    let spans = spans.into_iter().filter(|span| span.partition == partition).map(newest);
-
-    let mut scan = Scan::new(cluster, replay_topic, spans);
+    let mut scan = scan_newest(cluster, replay_topic, partition).await?;
     let mut index = BTreeMap::new();
     while let Some(record) = scan.next().await? {
         index.extend(replay_id(&record).map(|id| (id, record.offset())));
     }
     Ok(index)
+}
+
+async fn scan_newest(cluster: &Arc<Cluster>, replay_topic: &str, partition: u32) -> Result<Scan, DeadLetterError> {
+    let spans = match bounds(cluster, replay_topic).await {
+        Err(error) if error.reason() == Some(Reason::UnknownTopic) => Vec::new(),
+        described => described?.0,
+    };
+    let newest = |span: Span| Span { from: span.from.max(span.to.saturating_sub(RECORDS_MAX)), ..span };
+    Ok(Scan::new(cluster, replay_topic, spans.into_iter().filter(|span| span.partition == partition).map(newest)))
 }

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct ReplayReport {
     /// The number of replayed dead letters, by target topic. For a replay to a group, that is the group's replay topic.
     pub to: BTreeMap<String, u64>,
-    /// The targets that are compacted. There, a replayed record overwrites any newer value or deletion of its key.
+    /// The targets that are compacted. There, a replayed record becomes the value of its key.
     pub compacted: BTreeSet<String>,
     /// How many of the replayed dead letters came from an earlier, unfinished replay.
     pub taken_up: u64,
@@ -30,8 +30,18 @@ pub struct ReplayReport {
     /// has these. They stay pending, and can be replayed by naming the target topic, or with
     /// [`GroupReplay::trust`](crate::GroupReplay::trust).
     pub unverified: u64,
-    /// Dead letters from topics that the caller may neither publish to nor manage. They stay pending.
+    /// Dead letters from topics that the caller may neither publish to nor manage, and from compacted topics that the
+    /// caller may not read. They stay pending.
     pub denied: u64,
+    /// Dead letters whose record another dead letter has replayed. They count as replayed from now on.
+    pub repeated: u64,
+    /// Dead letters whose key has a later record in a compacted topic. They stay pending.
+    pub superseded: u64,
+    /// Dead letters whose record the group has finished after a reset. They stay pending, and
+    /// [`DeadLetterFilter::all`](crate::DeadLetterFilter::all) replays them anyway.
+    pub finished: u64,
+    /// Dead letters whose record the group is about to get again after a reset. They stay pending.
+    pub due_again: u64,
     /// Records that are not dead letters.
     pub others: u64,
     /// The dead letters whose group can't get a replay, such as a Kafka group, by the cause. They stay pending.
@@ -54,7 +64,7 @@ impl ReplayReport {
     }
 
     /// Whether the replay has done its job. No group waits for the records of a deleted topic, so those fail only a
-    /// replay that has nothing else.
+    /// replay that has nothing else. Dead letters that need no replay never fail it.
     pub fn is_complete(&self) -> bool {
         let has_only_homeless = self.homeless > 0 && self.to.is_empty();
         self.left_out + self.unverified + self.denied == 0 && self.refused.is_empty() && !has_only_homeless
@@ -63,7 +73,14 @@ impl ReplayReport {
     /// A sentence for each kind of dead letter that was left out, with what to do. The names of options get
     /// `option_prefix`, such as `--` for a command.
     pub fn omissions(&self, option_prefix: &str) -> Vec<String> {
-        let [to, trust, republish] = ["to", "trust", "republish"].map(|name| format!("`{option_prefix}{name}`"));
+        let [to, trust, republish, all] =
+            ["to", "trust", "republish", "all"].map(|name| format!("`{option_prefix}{name}`"));
+        let denied = "need the right to publish to or manage their topic, and to read a compacted one: ask an \
+                      administrator";
+        let superseded = "would undo a later record of their key in a compacted topic: discard them";
+        let finished = format!(
+            "are for records that the group has finished since, after a reset: discard them, or repeat them with {all}"
+        );
         let unfit = "can't be replayed as they are: raise the topic's batch limit if they are too large, or discard \
                      them if they lack their value or a required key";
         let unverified = format!(
@@ -74,7 +91,11 @@ impl ReplayReport {
             (self.left_out, unfit.to_owned()),
             (self.homeless, format!("came from deleted topics: name another topic with {to}, or discard them")),
             (self.unverified, unverified),
-            (self.denied, "need the right to publish to or manage their topic: ask an administrator".to_owned()),
+            (self.denied, denied.to_owned()),
+            (self.repeated, "are for records that another dead letter has replayed, and count as replayed".to_owned()),
+            (self.superseded, superseded.to_owned()),
+            (self.finished, finished),
+            (self.due_again, "are for records that the group gets again anyway, after a reset".to_owned()),
         ];
         for (cause, letters) in &self.refused {
             let advice = format!("to publish them for all groups of their topic, use {republish}");
@@ -99,6 +120,8 @@ mod tests {
             (ReplayReport { unverified: 1, ..one.clone() }, false, "`--trust`"),
             (ReplayReport { denied: 1, ..one.clone() }, false, "administrator"),
             (ReplayReport { refused: [("why".to_owned(), 1)].into(), ..one.clone() }, false, "`--republish`"),
+            (ReplayReport { superseded: 1, ..ReplayReport::default() }, true, "discard"),
+            (ReplayReport { finished: 1, ..ReplayReport::default() }, true, "`--all`"),
             (ReplayReport { homeless: 1, ..one }, true, "`--to`"),
             (ReplayReport { homeless: 1, ..ReplayReport::default() }, false, "`--to`"),
         ] {

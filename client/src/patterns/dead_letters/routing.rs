@@ -36,8 +36,6 @@ pub(super) fn partition_of(letter: &DeadLetterRecord, producer: &ResumableProduc
 
 /// The last journal entry of an interrupted replay.
 pub(super) struct Interrupted<'a> {
-    /// The dead-letter topic.
-    pub(super) topic: &'a str,
     /// The entry's offset in the journal.
     pub(super) entry: u64,
     /// The partition counts that the entry may have been published with. There are several only if the first release,
@@ -117,7 +115,7 @@ impl Interrupted<'_> {
         if number_in::<u64>(record, ENTRY_HEADER) != Some(self.entry) {
             return None;
         }
-        let (_, offset) = parse_location(self.topic, location)?;
+        let (_, offset) = parse_location(location)?;
         Some(offset.saturating_add(1))
     }
 }

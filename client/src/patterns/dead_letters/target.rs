@@ -3,7 +3,7 @@
 use busbar_proto::{Refusal, derived::ReplayTopic};
 use bytes::Bytes;
 
-use super::{DeadLetterError, DeadLetterMetadata, DeadLetterReader};
+use super::{DeadLetterError, DeadLetterMetadata, DeadLetterReader, record::Origin};
 use crate::error::ClientError;
 
 /// The options of [`DeadLetters::replay_to_group`](crate::DeadLetters::replay_to_group).
@@ -67,6 +67,26 @@ impl Target {
             Self::Group(options) => options.trusted.as_deref() == Some(origin_of(topic)),
             Self::Origin => false,
             Self::Topic(named) => named == topic,
+        }
+    }
+
+    /// The topic that the caller has named, unless it is the dead letter's origin, `topic`, or a replay topic of that.
+    pub(super) fn foreign_topic(&self, topic: &str, origin: Origin) -> Option<&str> {
+        let Self::Topic(named) = self else { return None };
+        (origin.is_deleted() || origin_of(named) != topic).then_some(named.as_str())
+    }
+
+    /// Whether a dead letter goes back to readers of its origin, `topic`.
+    pub(super) fn returns_to(&self, topic: &str, origin: Origin) -> bool {
+        !origin.is_deleted() && self.foreign_topic(topic, origin).is_none()
+    }
+
+    /// Whether every reader of a topic gets the records, and not one group alone.
+    pub(super) fn reaches_all_groups(&self) -> bool {
+        match self {
+            Self::Group(_) => false,
+            Self::Origin => true,
+            Self::Topic(named) => ReplayTopic::of(named).is_none(),
         }
     }
 

@@ -18,7 +18,7 @@ use busbar_delivery::{
     window::{Clock, LEASE_EXPIRED},
 };
 use busbar_proto::{
-    Offset,
+    Offset, TopicId,
     batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
     derived::ReplayTopic,
     limits,
@@ -329,9 +329,15 @@ impl Leases {
     }
 
     /// Finishes the jobs that are given up, and returns their dead letters.
-    pub(super) fn take_given_up(&mut self, group: &str, source: &TopicPartition, clock: &Clock) -> Vec<DeadLetter> {
+    pub(super) fn take_given_up(
+        &mut self,
+        group: &str,
+        source: &TopicPartition,
+        topic_id: Option<TopicId>,
+        clock: &Clock,
+    ) -> Vec<DeadLetter> {
         let given_up = self.jobs.extract_if(.., |_, job| job.phase == Phase::GivenUp);
-        given_up.filter_map(|(_, job)| job.into_dead_letter(group, source, clock)).collect()
+        given_up.filter_map(|(_, job)| job.into_dead_letter(group, source, topic_id, clock)).collect()
     }
 
     /// The partition's position and backlog. The caller fills in the topic and the partition number.
@@ -425,6 +431,7 @@ impl Job {
         mut self,
         group: &str,
         (topic, partition): &TopicPartition,
+        topic_id: Option<TopicId>,
         clock: &Clock,
     ) -> Option<DeadLetter> {
         let origin = ReplayTopic::origin_for(topic, group);
@@ -438,6 +445,8 @@ impl Job {
         let metadata = Metadata {
             group,
             topic: origin.unwrap_or(topic),
+            topic_id,
+            claim: None,
             partition: *partition,
             offset: self.record.offset.get(),
             timestamp_ms: self.record.timestamp_ms,

@@ -167,6 +167,7 @@ impl State {
     fn store_dead_letters(&mut self, group: &str, key: &TopicPartition, clock: &Clock) -> Result<(), Refusal> {
         let (topic, source_partition) = key;
         let source_topic = ReplayTopic::origin_for(topic, group).unwrap_or(topic);
+        let topic_id = self.topics.get(source_topic).and_then(|topic| busbar_proto::TopicId::from_slice(&topic.id));
         let target_name = self.queue(group).settings.dead_letter_topic(source_topic);
         if let Some(name) = &target_name {
             self.ensure_dead_letter_topic(source_topic, name)?;
@@ -176,7 +177,7 @@ impl State {
         let Some(leases) = self.queues.get_mut(group).and_then(|queue| queue.partitions.get_mut(key)) else {
             return Ok(());
         };
-        let letters = leases.take_given_up(group, key, clock);
+        let letters = leases.take_given_up(group, key, topic_id, clock);
 
         let Some(target) = target_name.and_then(|name| self.topics.get_mut(&name)) else {
             leases.dropped += letters.len() as u64;

@@ -43,6 +43,7 @@ mod queue_workers;
 pub(crate) mod readers;
 pub(crate) mod record_times;
 pub mod replays;
+mod rereads;
 mod rewind;
 pub(super) mod router;
 mod stored_offsets;

@@ -12,12 +12,15 @@ use busbar_machine::{
 };
 use busbar_macros::boxed;
 use busbar_proto::{
-    GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, derived::ReplayTopic, limits,
-    ops::PrepareReplayResponse,
+    GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName,
+    derived::ReplayTopic,
+    limits,
+    ops::{PrepareReplayResponse, prepare_replay_request::Record},
 };
 
 use super::{
     admin::{LedGroups, ResetOffsets},
+    rereads::Passes,
     router::{ShardRouter, unknown_group},
 };
 use crate::{
@@ -45,13 +48,14 @@ impl ReplayHandler {
     }
 
     /// Checks that the group can get replays of `topic`, prepares its replay topic unless this is a dry run, and says
-    /// whether members read that. Idempotent.
+    /// whether members read that. `topic_id` is empty, or the id that `topic` must have. Idempotent.
     #[boxed]
     pub async fn prepare(
         &self,
         context: &RequestContext,
         group: &GroupName,
         topic: &TopicName,
+        topic_id: &[u8],
         is_dry_run: bool,
     ) -> Result<PrepareReplayResponse, Refusal> {
         self.authorizer.require(context, Access::Publish(topic.as_str())).await?;
@@ -61,7 +65,8 @@ impl ReplayHandler {
         // The origin may have just grown. A client believes in a deleted topic only if every node says so, so that
         // check comes before the refusal of a node that is not the coordinator.
         self.authorizer.catch_up().await?;
-        let origin = self.find(topic).ok_or_else(|| unknown_topic(&self.authorizer, context, topic.as_str()))?;
+        let origin = self.find(topic).filter(|origin| topic_id.is_empty() || origin.id.as_bytes() == topic_id);
+        let origin = origin.ok_or_else(|| unknown_topic(&self.authorizer, context, topic.as_str()))?;
 
         // A deposed coordinator would miss the group's offsets.
         let shard = self.router.led_shard_of_existing(group)?;
@@ -76,6 +81,31 @@ impl ReplayHandler {
             self.authorizer.audit().record(context, "dlq.prepare_replay", &resource, creation).await?;
         }
         self.status(&shard, group, &origin, &name)
+    }
+
+    /// Says which of these records of `topic` a reset has given to the group again.
+    #[boxed]
+    pub async fn find_rereads(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        topic: &TopicName,
+        records: &[Record],
+    ) -> Result<PrepareReplayResponse, Refusal> {
+        self.authorizer.require(context, Access::Publish(topic.as_str())).await?;
+        if records.len() > limits::REREAD_RECORDS_MAX {
+            let message = format!("a request may ask about at most {} records", limits::REREAD_RECORDS_MAX);
+            return Err(Refusal::new(Reason::InvalidArgument, message));
+        }
+
+        self.authorizer.catch_up().await?;
+        let origin = self.find(topic).ok_or_else(|| unknown_topic(&self.authorizer, context, topic.as_str()))?;
+
+        // A deposed coordinator would miss the latest reset.
+        let shard = self.router.led_shard_of_existing(group)?;
+        shard.read_barrier().await?;
+        let passes = shard.read().group(group).map(|found| Passes::of(found, origin.id));
+        Ok(passes.ok_or_else(|| unknown_group(group))?.answer(records))
     }
 
     /// The names of a queue's replay topics for `origins` that the caller may read, and that are not `known`.

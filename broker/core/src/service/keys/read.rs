@@ -19,6 +19,7 @@ use busbar_proto::{
     keys::Version,
     limits::{HISTORY_PAGE_RECORDS_MAX, KEY_RESPONSE_BYTES_TARGET, KEYS_PER_REQUEST_MAX},
     partition_of_key,
+    topic_configs::HISTORY_TRUNCATED,
 };
 use bytes::Bytes;
 
@@ -236,6 +237,17 @@ impl Call<'_> {
         }
     }
 
+    /// The log start, which tells clients that a history may lack its start if it is above 0. A copy begins at offset 0
+    /// even if it lacks its source's oldest records, so it reports 1 then.
+    fn history_start(&self, topic: TopicId) -> Offset {
+        let is_truncated = self.handler.node.catalog.read(|catalog| {
+            let value = catalog.topics().by_id(topic).and_then(|topic| topic.properties.get(HISTORY_TRUNCATED));
+            value.is_some_and(|value| value == "true")
+        });
+        let (log_start, _) = self.replica.bounds();
+        log_start.max(Offset::new(is_truncated.into()))
+    }
+
     async fn history(mut self, request: &KeyHistory) -> Result<HistoryPage, Refusal> {
         let incarnation = self.incarnation;
         let hash = KeyHash::of(&request.key);
@@ -257,7 +269,7 @@ impl Call<'_> {
                 // The extra record tells whether there are more.
                 index.history(hash, range, limit + 1, request.newest_first).await?
             };
-            let (log_start, _) = self.replica.bounds();
+            let log_start = self.history_start(request.topic);
 
             let wanted: Vec<Wanted<'_>> =
                 records.iter().take(limit).map(|&record| Wanted { key: &request.key, record }).collect();

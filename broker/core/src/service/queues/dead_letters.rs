@@ -6,13 +6,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use busbar_delivery::dead_letter::{
-    HEADERS_MAX, KAFKA_WORKERS_HEADER, Metadata, TOPIC_HEADER, add_key, restore_original_position, stored_name,
-    too_large, too_many_headers,
+    HEADERS_MAX, KAFKA_WORKERS_HEADER, Metadata, TOPIC_HEADER, TOPIC_ID_HEADER, add_key, restore_original_position,
+    stored_name, too_large, too_many_headers,
 };
 use busbar_machine::group::PartitionKey;
 use busbar_planted::{Bug, planted};
 use busbar_proto::{
-    Offset, PartitionId, Reason, Refusal,
+    Offset, PartitionId, Reason, Refusal, TopicId,
     batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
     derived::DerivedTopic,
     limits, partition_of_key,
@@ -25,6 +25,7 @@ use super::{
     calls,
     leader::Leader,
     letter_target::{self, Target},
+    source_of,
 };
 use crate::queue::GivenUp;
 
@@ -106,9 +107,42 @@ async fn try_store(leader: &Leader, round: &mut Round) -> Result<(), Refusal> {
     let (topic, chooser) = letter_target::choose(leader, chosen);
     round.has_default_target = topic == DerivedTopic::dead_letters_of(leader.topic.as_str());
     let target = letter_target::prepare(leader, (topic, chooser), worker.as_ref(), settings.copies_record).await?;
-    let maker =
-        LetterMaker { leader, target: &target, policy, copies_record: settings.copies_record, has_only_kafka_workers };
+    let Some(claim) = leader.queue.state.lock().slot(&leader.handle).map(|slot| slot.claim.get()) else {
+        return Ok(());
+    };
+    let maker = LetterMaker {
+        leader,
+        target: &target,
+        source_id: source_id(leader),
+        claim,
+        policy,
+        copies_record: settings.copies_record,
+        has_only_kafka_workers,
+    };
     publish_letters(&maker, &records, round).await
+}
+
+/// The id of the topic that the partition's records are from. For a replay topic, that is its origin.
+fn source_id(leader: &Leader) -> Option<TopicId> {
+    let id = leader.handle.key.topic;
+    leader.shared.node.catalog.read(|catalog| {
+        if !leader.has_replays {
+            return Some(id);
+        }
+        // The origin may have been renamed since the partition was opened, and its replay topic with it.
+        let origin = source_of(catalog.topics().by_id(id)?.name.as_str(), &leader.queue.name);
+        Some(catalog.topics().by_name(origin)?.id)
+    })
+}
+
+/// Whether a record is a dead letter from `target`. Only a dead letter without any id goes by the name.
+fn is_from(record: &RecordView, target: &Target) -> bool {
+    let has = |name: &str, value: &str| record.header_slices().any(|header| header == (name, Some(value.as_bytes())));
+    if record.header(TOPIC_ID_HEADER).is_some() {
+        has(TOPIC_ID_HEADER, &target.id.to_string())
+    } else {
+        has(TOPIC_HEADER, &target.name)
+    }
 }
 
 /// Builds the dead letters of `records`, up to a round's limits, and publishes them side by side. A letter that can't
@@ -175,6 +209,8 @@ fn record_of(given_up: &GivenUp, batch: Bytes) -> (RecordView, Option<u32>) {
 struct LetterMaker<'a> {
     leader: &'a Leader,
     target: &'a Target,
+    source_id: Option<TopicId>,
+    claim: u64,
     /// The policy that sets the limit on deliveries.
     policy: Option<PolicyRef>,
     copies_record: bool,
@@ -190,7 +226,7 @@ impl LetterMaker<'_> {
         if leader.has_replays {
             restore_original_position(&mut record);
         }
-        if record.header_slices().any(|header| header == (TOPIC_HEADER, Some(target.name.as_bytes()))) {
+        if is_from(&record, target) {
             let message = format!(
                 "the record at offset {offset} is a dead letter from '{}', and would go in a cycle",
                 target.name
@@ -245,6 +281,8 @@ impl LetterMaker<'_> {
         let metadata = Metadata {
             group: self.leader.queue.name.as_str(),
             topic: self.leader.topic.as_str(),
+            topic_id: self.source_id,
+            claim: Some(self.claim),
             partition: self.leader.handle.key.partition.get(),
             offset: record.offset.get(),
             timestamp_ms: record.timestamp_ms,

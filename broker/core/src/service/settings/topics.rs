@@ -37,9 +37,10 @@ use crate::{
     },
 };
 
-/// The configs whose value `false` only a plan that prunes may drop. Without it, a topic's records would go to the
-/// bucket or to the readers of patterns, which can't be undone. Members and copies also set the second by themselves.
-const OPT_OUTS: [&str; 2] = [keys::BACKUP, MATCH_PATTERNS];
+/// The values that only a plan that prunes may drop. Without them, a topic's records would go to the bucket or to the
+/// readers of patterns, or a part of a history would pass for the whole. Members and copies set the last two by themselves.
+const OPT_OUTS: [(&str, &str); 3] =
+    [(keys::BACKUP, "false"), (MATCH_PATTERNS, "false"), (keys::HISTORY_TRUNCATED, "true")];
 
 mapping! {
     /// A topic. What is left out has its default in a new topic, and stays as it is in an existing one.
@@ -380,7 +381,7 @@ fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicS
     let wanted = spec.to_configs()?;
     let (opt_outs, others): (Configs, Configs) = other_configs(&configs)
         .into_iter()
-        .partition(|(name, value)| OPT_OUTS.contains(&name.as_str()) && value == "false" && !wanted.contains_key(name));
+        .partition(|(name, value)| OPT_OUTS.contains(&(name.as_str(), value.as_str())) && !wanted.contains_key(name));
     let mut edits = plan.edits(subject, &others, &wanted, listing);
     edits.extend(plan.edits(subject, &opt_outs, &Configs::new(), Listing::Partial));
 

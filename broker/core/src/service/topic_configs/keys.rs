@@ -2,8 +2,8 @@
 
 use busbar_machine::catalog::{Backup, Durability, MATCH_PATTERNS, TopicConfig, UPLOAD_WITHIN_MS_MIN};
 pub use busbar_proto::topic_configs::{
-    BACKUP, DELETE_RETENTION_MS, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, MAX_MESSAGE_BYTES,
-    REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, UPLOAD_WITHIN_MS,
+    BACKUP, DELETE_RETENTION_MS, HISTORY_TRUNCATED, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
+    MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, UPLOAD_WITHIN_MS,
 };
 
 use crate::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
@@ -85,7 +85,8 @@ pub fn items(list: &str) -> impl Iterator<Item = &str> {
 /// What Busbar does with a config.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// The config has an effect. All but [`MATCH_PATTERNS`] set a field of the topic's [`TopicConfig`].
+    /// The config has an effect. All but [`MATCH_PATTERNS`] and [`HISTORY_TRUNCATED`] set a field of the topic's
+    /// [`TopicConfig`].
     Applied,
     /// Accepted if a majority of the replicas satisfies it.
     Quorum,
@@ -169,6 +170,8 @@ macro_rules! keys {
 
 keys! {
     BACKUP, "", Boolean, "", Applied, "whether the nodes' bucket has a backup of the records";
+    HISTORY_TRUNCATED, "", Boolean, "false", Applied,
+        "whether the topic is a copy that lacks the oldest records, so that a key's history may lack its start";
     KEEP_LAST_RECORD, "", Boolean, "false", Applied, "whether compaction keeps a partition's last tombstone";
     KEY_INDEX, "", Boolean, "false", Applied, "whether the topic has a key index; only its creation can set this";
     MATCH_PATTERNS, "", Boolean, "true", Applied,

@@ -139,7 +139,9 @@ function openLetter(letter) {
       [
         "Origin",
         [
-          link("topics", topic, { from: "offset", partition, offset }),
+          letter.metadata.topic_deleted
+            ? `${topic} (deleted)`
+            : link("topics", topic, { from: "offset", partition, offset }),
           muted(`, partition ${partition}, offset ${count(offset)}`),
         ],
       ],

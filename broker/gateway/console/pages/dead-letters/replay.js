@@ -77,6 +77,8 @@ export function openReplay(topic, letters, onReplayed, signal) {
     const left = outcome.left_out + outcome.homeless + outcome.unverified + outcome.denied + outcome.refused;
     const sentences = [`Replayed ${plural(outcome.replayed, "dead letter")}.`];
     if (left > 0) sentences.push(`${count(left)} could not be replayed.`);
+    const needless = outcome.repeated + outcome.superseded + outcome.finished + outcome.due_again;
+    if (needless > 0) sentences.push(`${count(needless)} needed no replay.`);
     if (isToGroup()) sentences.push(...outcome.group_warnings.map(sentence));
     toast(sentences.join(" "));
     onReplayed();
@@ -137,12 +139,16 @@ function planView(outcome) {
   return [
     facts(to.map((target) => [label(target), plural(target.letters, "record")])),
     ...outcome.group_warnings.map((warning) => notice("warning", sentence(warning))),
-    ...warnings.map((warning) => notice("bad", `The ${warning}.`)),
+    ...warnings.map((warning) => notice("warning", `The ${warning}.`)),
     replayed + takenUp === 0 && notice("neutral", "There is nothing to replay."),
     takenUp > 0 && notice("neutral", `This also finishes an interrupted replay of ${plural(takenUp, "dead letter")}.`),
     skipped(leftOut, "stored without a value, or refused by the topic."),
     skipped(refused, `the group can't get a replay of its own. Replay to "${RECIPIENTS[1][1]}" instead.`),
     skipped(outcome.denied, "you may neither publish to nor manage the topic of origin."),
+    skipped(outcome.repeated, "another dead letter replays the same record."),
+    skipped(outcome.superseded, "the key has a later record, which a replay would undo."),
+    skipped(outcome.finished, "the group has finished the record since, after a reset."),
+    skipped(outcome.due_again, "the group gets the record again anyway, after a reset."),
     skipped(homeless, "the topic of origin was deleted. Replay them to another topic."),
     skipped(unverified, "the original record could not be matched. Name the topic above to replay anyway."),
   ];

@@ -53,7 +53,7 @@ export function createKeys(topic, query, signal) {
       !compacted &&
         !next &&
         Number(logStart) > 0 &&
-        notice("neutral", `A trim or retention has removed any records before offset ${count(logStart)}.`),
+        notice("neutral", `A trim, retention or a copy may have removed records before offset ${count(logStart)}.`),
       items.length > 0 && table(items),
     ]);
 

@@ -146,6 +146,8 @@ pub(in crate::group) fn set_offset(group: &mut Group, entry: OffsetEntry, negati
     let committed = Committed { offset, state: Bytes::new(), record_time_ms };
     group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
     group.set_metadata(key, metadata);
+    // A Kafka client may commit any offset, so the group has not read all that lies below it.
+    group.set_passes(key, Vec::new());
 }
 
 fn check_committer(

@@ -1,0 +1,250 @@
+//! Decides which of the selected dead letters a replay must not publish, because of what has happened since they were
+//! written. A replay and its dry run decide that alike.
+//!
+//! That takes a look at other records, so the dead letters are surveyed ahead of the replay, a page at a time.
+//!
+//! Invariant: a dead letter counts as a repeat only if another one of its record is published, or was.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::Reason;
+
+use super::{
+    DeadLetterError, DeadLetterFilter, DeadLetterRecord, DeadLetters, ReplayReport,
+    candidate::{Candidate, Position, hash, job_of, record_of},
+    journal::History,
+    later_records, rereads,
+    target::Target,
+};
+use crate::{cluster::staleness::Staleness, missing_topic};
+
+/// The dead letters of one page. Each page reads the whole dead-letter topic once.
+const PAGE_LETTERS_MAX: usize = 200_000;
+
+/// Why a dead letter is not published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Omission {
+    /// Another dead letter of its record reaches the group.
+    Repeated,
+    /// Its key has a later record in a compacted topic.
+    Superseded,
+    /// The caller may not read that compacted topic.
+    Unreadable,
+    /// The group has finished the record after a reset.
+    Finished,
+    /// The group gets the record anyway, after a reset.
+    DueAgain,
+}
+
+impl Omission {
+    pub(super) fn count_in(self, report: &mut ReplayReport) {
+        let count = match self {
+            Self::Repeated => &mut report.repeated,
+            Self::Superseded => &mut report.superseded,
+            Self::Unreadable => &mut report.denied,
+            Self::Finished => &mut report.finished,
+            Self::DueAgain => &mut report.due_again,
+        };
+        *count += 1;
+    }
+}
+
+/// All dead letters of one record, of any group.
+#[derive(Default)]
+struct Letters {
+    count: usize,
+    /// Those that are pending, each with its [`job_of`].
+    pending: Vec<(Position, u128)>,
+    /// Whether one of them was published to the record's topic, where every group gets it.
+    was_republished: bool,
+}
+
+/// What a survey knows about some dead letters.
+#[derive(Default)]
+struct Page {
+    omitted: BTreeMap<Position, Omission>,
+    /// By [`record_of`].
+    records: BTreeMap<u128, Letters>,
+}
+
+/// The survey for one replay.
+pub(super) struct Survey<'a> {
+    dead: &'a DeadLetters,
+    target: &'a Target,
+    history: History,
+    selection: DeadLetterFilter,
+    page: Page,
+    /// The last dead letter of the page.
+    page_end: Option<Position>,
+    /// The [`Self::delivery_of`] each published dead letter whose record has further ones.
+    published: BTreeSet<u128>,
+}
+
+impl<'a> Survey<'a> {
+    /// `selection` must select the same dead letters each time that it is read.
+    pub(super) fn new(
+        dead: &'a DeadLetters,
+        target: &'a Target,
+        history: History,
+        selection: DeadLetterFilter,
+    ) -> Self {
+        Self { dead, target, history, selection, page: Page::default(), page_end: None, published: BTreeSet::new() }
+    }
+
+    /// Why a dead letter is not published. The dead letters must come in the order in which they are read.
+    pub(super) async fn omission(&mut self, letter: &DeadLetterRecord) -> Result<Option<Omission>, DeadLetterError> {
+        if self.page_end.is_none_or(|end| end < letter.position()) {
+            Box::pin(self.next_page(letter.position())).await?;
+        }
+
+        if let Some((record, letters)) = self.letters_of(letter) {
+            let is_covered = letters.was_republished && letter.is_pending();
+            if is_covered || self.published.contains(&self.delivery_of(record, letter)) {
+                return Ok(Some(Omission::Repeated));
+            }
+        }
+        Ok(self.page.omitted.get(&letter.position()).copied())
+    }
+
+    /// Notes that a dead letter is published. Returns the other pending dead letters that then need no replay.
+    pub(super) fn note_published(&mut self, letter: &DeadLetterRecord) -> Vec<Position> {
+        let Some((record, letters)) = self.letters_of(letter).filter(|(_, letters)| letters.count > 1) else {
+            return Vec::new();
+        };
+
+        let job = job_of(letter);
+        let reaches_all = self.target.reaches_all_groups();
+        let covered = letters.pending.iter().filter(|(_, other)| reaches_all || *other == job);
+        let others = covered.map(|(position, _)| *position).filter(|position| *position != letter.position()).collect();
+        self.published.insert(self.delivery_of(record, letter));
+        others
+    }
+
+    /// The dead letters of an interrupted replay that have become obsolete since. Its repeats are decided already.
+    pub(super) async fn obsolete_among(
+        dead: &'a DeadLetters,
+        target: &'a Target,
+        letters: &[DeadLetterRecord],
+    ) -> Result<BTreeSet<Position>, DeadLetterError> {
+        if letters.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+
+        let survey = Self::new(dead, target, History::default(), DeadLetterFilter::pending());
+        let partitions = survey.target_partitions().await?;
+        let candidates = Vec::from_iter(letters.iter().map(|letter| Candidate::of(letter, partitions)));
+        let page = survey.examine(&candidates, BTreeMap::new()).await?;
+        Ok(page.omitted.into_keys().collect())
+    }
+
+    fn letters_of(&self, letter: &DeadLetterRecord) -> Option<(u128, &Letters)> {
+        let record = record_of(letter).filter(|_| self.returns_to_origin(letter))?;
+        Some((record, self.page.records.get(&record)?))
+    }
+
+    /// Identifies a record together with who gets it.
+    fn delivery_of(&self, record: u128, letter: &DeadLetterRecord) -> u128 {
+        if self.target.reaches_all_groups() {
+            return record;
+        }
+        hash([&record.to_le_bytes()[..], letter.metadata().group.as_bytes()])
+    }
+
+    fn returns_to_origin(&self, letter: &DeadLetterRecord) -> bool {
+        self.target.returns_to(&letter.metadata().topic, letter.origin())
+    }
+
+    /// Surveys the next dead letters, from `first` on.
+    async fn next_page(&mut self, first: Position) -> Result<(), DeadLetterError> {
+        let mut selection = self.selection.clone();
+        if let Some((partition, offset)) = self.page_end {
+            selection = selection.after(partition, offset);
+        }
+
+        let partitions = self.target_partitions().await?;
+        let mut letters = self.dead.read_with(self.history.clone(), selection).await?;
+        let mut candidates = Vec::new();
+        let mut records = BTreeMap::new();
+        let mut end = first;
+        while candidates.len() < PAGE_LETTERS_MAX {
+            let Some(letter) = letters.next().await? else { break };
+            end = end.max(letter.position());
+            if !letter.metadata().is_replayable() {
+                continue;
+            }
+
+            candidates.push(Candidate::of(&letter, partitions));
+            if let Some(record) = record_of(&letter).filter(|_| self.returns_to_origin(&letter)) {
+                records.insert(record, Letters::default());
+            }
+        }
+        drop(letters);
+
+        self.page = self.examine(&candidates, records).await?;
+        self.page_end = Some(end);
+        Ok(())
+    }
+
+    /// Finds the obsolete candidates, and fills in the dead letters of `records`.
+    async fn examine(
+        &self,
+        candidates: &[Candidate],
+        mut records: BTreeMap<u128, Letters>,
+    ) -> Result<Page, DeadLetterError> {
+        let cluster = &self.dead.cluster;
+        // A caller who selects dead letters in any state asks for repeats. Only a dead letter with an id has a claim.
+        let may_be_reread = |candidate: &&Candidate| {
+            let has_origin = candidate.origin.id().is_some();
+            self.selection.is_only_pending() && has_origin && self.target.returns_to(&candidate.topic, candidate.origin)
+        };
+        // The groups are asked before their dead letters are read. A record that has failed again is finished only
+        // once its new dead letter is stored, so the read below then finds that dead letter.
+        let asked = Vec::from_iter(candidates.iter().filter(may_be_reread));
+        let rereads = rereads::find(cluster, &asked).await?;
+
+        let mut newest_claims: BTreeMap<u128, u64> = rereads.iter().map(|reread| (reread.job, 0)).collect();
+        if !records.is_empty() || !newest_claims.is_empty() {
+            let mut all = self.dead.read_with(self.history.clone(), DeadLetterFilter::all()).await?;
+            while let Some(letter) = all.next().await? {
+                let job = job_of(&letter);
+                if let Some(newest) = newest_claims.get_mut(&job) {
+                    // A dead letter without a claim may have been written at any time.
+                    *newest = letter.claim().unwrap_or(u64::MAX).max(*newest);
+                }
+                if let Some(letters) = record_of(&letter).and_then(|record| records.get_mut(&record)) {
+                    letters.count += 1;
+                    letters.pending.extend(letter.is_pending().then(|| (letter.position(), job)));
+                    letters.was_republished |= self.was_republished(&letter);
+                }
+            }
+        }
+
+        let mut omitted = BTreeMap::new();
+        for reread in &rereads {
+            omitted.extend(reread.omission(newest_claims[&reread.job]).map(|omission| (reread.position, omission)));
+        }
+        // A later record wins, because no option overrides it.
+        omitted.extend(later_records::find(cluster, self.target, candidates).await?);
+        Ok(Page { omitted, records })
+    }
+
+    fn was_republished(&self, letter: &DeadLetterRecord) -> bool {
+        let metadata = letter.metadata();
+        self.history.topics_with(letter.partition(), letter.offset()).any(|(name, id)| {
+            match id.zip(metadata.topic_id) {
+                Some((id, written)) => id == written || Some(id) == letter.origin().id(),
+                None => name == metadata.topic,
+            }
+        })
+    }
+
+    /// The partition count of the topic that the replay names. It is 1 if there is none, which the replay reports.
+    async fn target_partitions(&self) -> Result<u32, DeadLetterError> {
+        let Target::Topic(topic) = self.target else { return Ok(1) };
+        let described = match Staleness::allow(missing_topic::metadata(&self.dead.cluster, topic)).await {
+            Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(1),
+            described => described?,
+        };
+        Ok(described.topics.first().map_or(1, |topic| topic.partitions.len().max(1) as u32))
+    }
+}

@@ -1,0 +1,255 @@
+//! Replays after something has happened to the record, its topic or its group: a rename, an undelete, a reset, a later
+//! record of the key, or another replay.
+
+use std::pin::pin;
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{
+    Cleanup, Client, DeadLetterError, DeadLetterFilter, DeadLetterRecord, DeliveryState, GroupBuilder, Record,
+    ReplayReport, TopicId, TopicOptions, v1,
+};
+use busbar_tests::{
+    cli::Busbar,
+    process::ProcessCluster,
+    topic,
+    wait::{eventually, within},
+};
+
+use crate::{acls::LIMIT, dead_letters::crash_after};
+
+const ONE_SHARD: (&str, &str) = ("groups.shards", "1");
+
+async fn create(client: &Client, name: &str, cleanup: Cleanup, records: Vec<Record>) -> anyhow::Result<()> {
+    let options = TopicOptions { partitions: 1, replicas: 1, cleanup, ..TopicOptions::default() };
+    client.admin().create_topic(name, options).await?;
+    publish(client, name, records).await
+}
+
+async fn publish(client: &Client, name: &str, records: Vec<Record>) -> anyhow::Result<()> {
+    let producer = client.producer(name).build().await?;
+    for record in records {
+        drop(producer.send(record).await?);
+    }
+    Ok(producer.close().await?)
+}
+
+/// Lets a member take one record for each outcome, and stop once all are finished. `false` gives a record up.
+async fn work(builder: GroupBuilder, outcomes: &[bool]) -> anyhow::Result<Vec<String>> {
+    let mut member = builder.build().await?;
+    let mut values = Vec::new();
+    for succeeds in outcomes {
+        let record = within(LIMIT, "a record", async { member.next().await?.context("closed") }).await?;
+        values.push(String::from_utf8_lossy(record.value()).into_owned());
+        if *succeeds { record.ack()? } else { record.reject("malformed")? }
+    }
+
+    let handle = member.handle();
+    eventually(LIMIT, "the end of the lag", || async {
+        ensure!(handle.lag().await? == Some(0));
+        Ok(())
+    })
+    .await?;
+    member.close().await?;
+    Ok(values)
+}
+
+async fn letters(client: &Client, name: &str, filter: DeadLetterFilter) -> anyhow::Result<Vec<DeadLetterRecord>> {
+    let mut reader = client.dead_letters(name).read(filter).await?;
+    let mut letters = Vec::new();
+    while let Some(letter) = reader.next().await? {
+        letters.push(letter);
+    }
+    Ok(letters)
+}
+
+async fn replay(client: &Client, name: &str, filter: DeadLetterFilter) -> anyhow::Result<ReplayReport> {
+    match client.dead_letters(name).replay(filter, None).await {
+        Err(DeadLetterError::Incomplete(report)) => Ok(*report),
+        report => Ok(report?),
+    }
+}
+
+async fn id_of(client: &Client, name: &str) -> anyhow::Result<TopicId> {
+    TopicId::from_slice(&client.admin().describe_topic(name).await?.id).context("no id")
+}
+
+async fn reset(client: &Client, group: &str, name: &str, offset: u64) -> anyhow::Result<()> {
+    let topic_id = client.admin().describe_topic(name).await?.id;
+    let entries = vec![v1::reset_group_request::Entry { topic_id, partition: 0, offset }];
+    let force = true;
+    Ok(client.admin().allow_data_loss(true).reset_group(group, entries, force).await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_follow_their_topic_and_never_reach_a_new_one_of_its_name() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let admin = client.admin().allow_data_loss(true);
+    create(&client, "lost", Cleanup::Delete, vec![]).await?;
+    create(&client, "orders", Cleanup::Delete, vec![Record::new("old")]).await?;
+    let policy = || busbar_client::DeadLetterPolicy::Topic("lost".to_owned());
+    work(client.group("billing").topics(["orders"]).dead_letter(policy()), &[false]).await?;
+    work(client.group("jobs").topics(["orders"]).queue(), &[false]).await?;
+    let id = id_of(&client, "orders").await?;
+    let pending = DeadLetterFilter::pending;
+
+    admin.rename_topic("orders", "shop").await?;
+    create(&client, "orders", Cleanup::Delete, vec![Record::new("new")]).await?;
+    for name in ["lost", "shop.dlq"] {
+        let found = letters(&client, name, pending().of_topic("shop")).await?;
+        assert_eq!(Vec::from_iter(found.iter().map(|letter| letter.metadata().topic_id)), [Some(id)], "{name}");
+        assert!(letters(&client, name, pending().of_topic("orders")).await?.is_empty(), "{name}");
+    }
+    let why = admin.why("shop", 0, 0).group("billing").dead_letter_topic("lost").run().await?;
+    assert_eq!(why.groups[0].state, DeliveryState::DeadLetter, "{why:?}");
+
+    // The chosen dead-letter topic outlives its origin, whose second name is taken too.
+    admin.delete_topic("shop").await?;
+    admin.rename_topic("orders", "other").await?;
+    create(&client, "orders", Cleanup::Delete, vec![]).await?;
+    let found = letters(&client, "lost", pending().of_topic(id.to_string())).await?;
+    assert!(found[0].metadata().is_topic_deleted, "{found:?}");
+    assert_eq!(replay(&client, "lost", pending()).await?.homeless, 1);
+    ensure!(client.dead_letters("lost").republish(pending()).await.is_err(), "a deleted topic took a record");
+
+    admin.restores().undelete("shop", Some("archive")).await?;
+    for (name, group) in [("lost", "billing"), ("archive.dlq", "jobs")] {
+        let report = replay(&client, name, pending()).await?;
+        assert_eq!(Vec::from_iter(report.to), [(format!("archive.for-group.{group}.replay"), 1)]);
+    }
+    assert_eq!(topic::stored(&client, "orders").await?, 0);
+
+    // The dead letter of a replay names the origin too, and not the replay topic.
+    assert_eq!(work(client.group("billing").topics(["archive"]).dead_letter(policy()), &[false]).await?, ["old"]);
+    assert_eq!(work(client.group("jobs").topics(["archive"]).queue(), &[false]).await?, ["old"]);
+    for name in ["lost", "archive.dlq"] {
+        let found = letters(&client, name, pending()).await?;
+        assert_eq!(Vec::from_iter(found.iter().map(|letter| letter.metadata().topic_id)), [Some(id)], "{name}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_replay_resumes_after_a_rename_and_an_undelete() -> anyhow::Result<()> {
+    const LETTERS: u64 = 5_500;
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let admin = client.admin().allow_data_loss(true);
+    create(&client, "first", Cleanup::Delete, vec![]).await?;
+    let id = id_of(&client, "first").await?.to_string();
+    let letter = |number: u64| {
+        let offset = number.to_string();
+        let metadata = [("group", "g"), ("topic", "first"), ("topic-id", &id), ("partition", "0"), ("offset", &offset)];
+        let add =
+            |letter: Record, (name, value): (&str, &str)| letter.header(format!("busbar-dlq-{name}"), value.to_owned());
+        metadata.into_iter().fold(Record::new(offset.clone()), add)
+    };
+    create(&client, "first.dlq", Cleanup::Delete, (0..LETTERS).map(letter).collect()).await?;
+
+    let interrupt = async |name: &str| {
+        let before = topic::stored(&client, name).await?;
+        let dead = client.dead_letters(format!("{name}.dlq"));
+        let mut replay = pin!(dead.republish(DeadLetterFilter::pending()));
+        while topic::stored(&client, name).await? == before {
+            let ended = crash_after(1, replay.as_mut()).await;
+            ensure!(ended.is_none(), "too quick: {ended:?}");
+        }
+        anyhow::Ok(())
+    };
+    interrupt("first").await?;
+    admin.rename_topic("first", "second").await?;
+    create(&client, "first", Cleanup::Delete, vec![]).await?;
+    interrupt("second").await?;
+    admin.delete_topic("second").await?;
+    admin.restores().undelete("second", Some("third")).await?;
+
+    client.dead_letters("third.dlq").republish(DeadLetterFilter::pending()).await?;
+    assert_eq!(topic::stored(&client, "third").await?, LETTERS);
+    assert_eq!(topic::stored(&client, "first").await?, 0);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_reset_a_replay_neither_repeats_nor_drops_a_job() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let check = async |name: &str, is_queue: bool| {
+        let builder = client.group(name).topics([name]);
+        let builder = if is_queue { builder.queue() } else { builder };
+        let dead = format!("{name}.dlq");
+        let counts = |report: ReplayReport| (report.replayed(), report.finished, report.due_again, report.repeated);
+        let plan = async || client.dead_letters(&dead).plan_replay(DeadLetterFilter::pending(), None).await.map(counts);
+        create(&client, name, Cleanup::Delete, ["before", "paid", "fails again"].map(Record::new).to_vec()).await?;
+        work(builder.clone(), &[false; 3]).await?;
+
+        reset(&client, name, name, 1).await?;
+        assert_eq!(plan().await?, (1, 0, 2, 0), "{name}: the group has not read them again yet");
+        reset(&client, name, name, 3).await?;
+        assert_eq!(plan().await?, (3, 0, 0, 0), "{name}: a second reset has skipped them");
+
+        reset(&client, name, name, 1).await?;
+        work(builder.clone(), &[true, false]).await?;
+        reset(&client, name, name, 3).await?;
+        assert_eq!(letters(&client, &dead, DeadLetterFilter::pending()).await?.len(), 4, "{name}");
+        assert_eq!(counts(replay(&client, &dead, DeadLetterFilter::pending()).await?), (2, 1, 0, 1), "{name}");
+        assert_eq!(plan().await?, (0, 1, 0, 0), "{name}: the repeat is settled");
+        assert_eq!(work(builder, &[true, true]).await?, ["before", "fails again"]);
+
+        assert_eq!(replay(&client, &dead, DeadLetterFilter::all().at_offset(1)).await?.replayed(), 1, "{name}");
+        anyhow::Ok(())
+    };
+    tokio::try_join!(check("members", false), check("workers", true))?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_undoes_no_later_record_and_republishes_a_record_once() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    let profile = |name: &'static str| Record::new(name).key(name);
+    create(&client, "profiles", Cleanup::Compact, ["alice", "bob", "carol"].map(profile).to_vec()).await?;
+    let fail = async |group: &str| work(client.group(group).topics(["profiles"]), &[false; 3]).await;
+    tokio::try_join!(fail("search"), fail("mail"))?;
+    publish(&client, "profiles", vec![Record::tombstone("alice"), Record::new("robert").key("bob")]).await?;
+    create(&client, "mirror", Cleanup::Compact, vec![profile("carol")]).await?;
+
+    let dead = client.dead_letters("profiles.dlq");
+    let search = || DeadLetterFilter::pending().of_group("search");
+    let counts = |report: ReplayReport| (report.replayed(), report.superseded, report.repeated);
+    assert_eq!(counts(dead.plan_replay(search(), None).await?), (1, 2, 0));
+    assert_eq!(counts(dead.plan_replay(search(), Some("profiles".to_owned())).await?), (1, 2, 0));
+    assert_eq!(counts(dead.plan_replay(search(), Some("mirror".to_owned())).await?), (2, 1, 0));
+    assert_eq!(counts(dead.plan_republish(DeadLetterFilter::all()).await?), (1, 4, 1));
+
+    // The record reaches both groups, so the other group's dead letter is settled too.
+    let output = busbar.run(&["dlq", "replay", "profiles.dlq", "--republish", "--group", "search"]).await?.success()?;
+    ensure!(output.stderr.contains("2 would undo a later record"), "{output:?}");
+    assert_eq!(counts(dead.republish(DeadLetterFilter::pending()).await?), (0, 4, 0));
+    assert_eq!(topic::stored(&client, "profiles").await?, 6);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_truncated_history_is_truncated_too() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    let run = async |line: &str| busbar.run(&Vec::from_iter(line.split(' '))).await?.success();
+    let entries = ["-400", "500"].map(|amount| Record::new(amount).key("ada"));
+    create(&client, "accounts", Cleanup::Delete, entries.to_vec()).await?;
+
+    run("topic copy accounts whole --key-index").await?;
+    run("topic copy accounts part --key-index --from 1").await?;
+    run("topic trim accounts --partition 0 --before 1 --yes").await?;
+    run("topic copy accounts plain").await?;
+    let copied = run("topic copy plain indexed --key-index").await?;
+    ensure!(copied.stderr.contains("lacks older records"), "{copied:?}");
+
+    for (name, is_truncated) in [("whole", false), ("part", true), ("indexed", true)] {
+        let decide = |_: &[busbar_client::Job]| Ok::<_, busbar_client::UpdateError>(Vec::new());
+        let updated = client.keys(name).update("ada").run(decide).await;
+        assert_eq!(matches!(updated, Err(busbar_client::UpdateError::Truncated { .. })), is_truncated, "{name}");
+    }
+    cluster.finish().await
+}
