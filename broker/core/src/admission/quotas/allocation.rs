@@ -21,6 +21,8 @@ const HEADROOM: f64 = 1.25;
 const HEADROOM_WHILE_WAITING: f64 = 2.0;
 /// The highest demand, as a multiple of the limit.
 const DEMAND_MAX: f64 = 2.0;
+/// A request is large if it costs more than this many seconds of the limit.
+const LARGE_REQUEST_TIME: f64 = 1.0;
 
 /// Divides `total` by max-min fairness: no node gets more than another unless that one has all that it asks for. What
 /// nobody asks for is divided equally, so that new traffic can start at once.
@@ -42,6 +44,20 @@ pub(super) fn allocate(total: u64, demands: &[u64]) -> Vec<u64> {
     shares
 }
 
+/// Among the nodes at which only large requests wait, moves half of each share to the one that needs least.
+///
+/// With equal shares their requests would all complete at once, after many times as long as one takes, and clients would
+/// time out meanwhile. The other half stays, so that no node starves. `needs` has [`Regulator::need`] for each node.
+fn favour_smallest_need(shares: &mut [u64], needs: &[u32]) {
+    let large = || (0..shares.len().min(needs.len())).filter(|&node| needs[node] > 0);
+    let Some(favoured) = large().min_by_key(|&node| needs[node]) else { return };
+    for node in large().collect::<Vec<_>>() {
+        let half = shares[node] / 2;
+        shares[node] -= half;
+        shares[favoured] += half;
+    }
+}
+
 /// What happened at one node's bucket since its last report.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
@@ -50,6 +66,9 @@ pub(super) struct Usage {
     /// Tokens that waiting requests still need.
     pub(super) backlog: f64,
     pub(super) has_waited: bool,
+    /// The lowest cost among the requests that are being paid, and the fewest tokens that one of them still needs.
+    pub(super) smallest_cost: f64,
+    pub(super) smallest_need: f64,
 }
 
 /// Estimates one node's demand for a rate, and keeps the cluster's total at the limit.
@@ -94,12 +113,23 @@ impl Regulator {
         (demand.min(DEMAND_MAX) * WHOLE as f64) as u64
     }
 
-    /// The tokens per second of the node at index `own` of `demands`.
-    pub(super) fn rate(&self, demands: &[u64], own: usize) -> f64 {
+    /// If only large requests wait, the seconds of the limit that the nearest to completion still needs; otherwise 0.
+    ///
+    /// The seconds are whole, so that nodes with about the same need agree on their order although reports arrive late.
+    pub(super) fn need(&self, usage: Usage) -> u32 {
+        // Below one token a second, every request would count as large.
+        let is_large = self.limit >= 1.0 && usage.smallest_cost > self.limit * LARGE_REQUEST_TIME;
+        if is_large { (usage.smallest_need / self.limit).ceil().max(1.0) as u32 } else { 0 }
+    }
+
+    /// The tokens per second of the node at index `own` of `demands` and `needs`.
+    pub(super) fn rate(&self, demands: &[u64], needs: &[u32], own: usize) -> f64 {
         // Below one token a second, the balance is too small to hold the cost of a token. A surplus would then refill an
         // idle bucket faster than the limit, and never be taken back.
         let total = if self.limit < 1.0 { 1.0 } else { (1.0 + self.balance / CORRECTION_TIME).max(TOTAL_MIN) };
-        let share = allocate((total * WHOLE as f64) as u64, demands).get(own).copied().unwrap_or(0);
+        let mut shares = allocate((total * WHOLE as f64) as u64, demands);
+        favour_smallest_need(&mut shares, needs);
+        let share = shares.get(own).copied().unwrap_or(0);
         self.limit * share as f64 / WHOLE as f64
     }
 }

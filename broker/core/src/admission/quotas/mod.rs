@@ -77,6 +77,8 @@ pub(crate) struct Demand {
     pub(crate) wanted: u64,
     /// Tokens that were paid out.
     pub(crate) used: f64,
+    /// If only large requests wait, the seconds of the limit that the next one needs; otherwise 0.
+    pub(crate) need: u32,
 }
 
 /// How often one limit of a policy has acted, over all its topics or principals.
@@ -118,16 +120,25 @@ struct Peers {
     /// Sorted, so that all nodes round alike.
     nodes: Vec<NodeId>,
     own: usize,
-    reports: BTreeMap<NodeId, (Instant, BTreeMap<QuotaKey, u64>)>,
+    reports: BTreeMap<NodeId, (Instant, BTreeMap<QuotaKey, Demand>)>,
 }
 
 impl Peers {
+    fn reported(&self, node: &NodeId, key: &QuotaKey) -> Option<&Demand> {
+        self.reports.get(node).and_then(|(_, demands)| demands.get(key))
+    }
+
+    /// Every node's need at a rate limit. No node reports a client quota.
+    fn needs(&self, key: &QuotaKey) -> Vec<u32> {
+        self.nodes.iter().map(|node| self.reported(node, key).map_or(0, |demand| demand.need)).collect()
+    }
+
     /// Every node's demand for a limit, and this node's index.
     fn demands(&self, key: &QuotaKey, own_demand: u64) -> (Vec<u64>, usize) {
         if key.is_client_quota() {
             return (vec![own_demand], 0);
         }
-        let reported = |node| self.reports.get(node).and_then(|(_, demands)| demands.get(key)).copied().unwrap_or(0);
+        let reported = |node| self.reported(node, key).map_or(0, |demand| demand.wanted);
         let mut demands: Vec<u64> = self.nodes.iter().map(reported).collect();
         demands.resize(demands.len().max(self.own + 1), 0);
         demands[self.own] = own_demand;
@@ -308,11 +319,11 @@ impl Quotas {
     pub(crate) fn record_report(&self, node: NodeId, report: impl IntoIterator<Item = Demand>) {
         let mut table = self.table.lock();
         let mut demands = BTreeMap::new();
-        for Demand { key, wanted, used } in report.into_iter().take(REPORT_LIMITS_MAX) {
-            if let Some(share) = table.rates.get_mut(&key) {
-                share.regulator.record_peer(used);
+        for demand in report.into_iter().take(REPORT_LIMITS_MAX) {
+            if let Some(share) = table.rates.get_mut(&demand.key) {
+                share.regulator.record_peer(demand.used);
             }
-            demands.insert(key, wanted);
+            demands.insert(demand.key.clone(), demand);
         }
         if table.peers.nodes.contains(&node) {
             table.peers.reports.insert(node, (self.clock.now(), demands));
@@ -330,11 +341,11 @@ impl Table {
     fn update_rates(&mut self, now: Instant, report: &mut Vec<Demand>) {
         for (key, share) in &mut self.rates {
             // `update` replaces the 0 with this node's measured demand.
-            let (usage, wanted) = share.update(self.peers.demands(key, 0), now);
+            let (usage, wanted) = share.update(self.peers.demands(key, 0), self.peers.needs(key), now);
             let is_in_use = wanted > 0 || usage.used > 0.0;
             // A client quota holds on each node by itself.
             if is_in_use && !key.is_client_quota() {
-                report.push(Demand { key: key.clone(), wanted, used: usage.used });
+                report.push(Demand { key: key.clone(), wanted, used: usage.used, need: share.regulator.need(usage) });
             }
         }
         self.rates.retain(|_, share| !share.is_expired(now));
@@ -351,7 +362,7 @@ impl Table {
 
             let is_in_use = wanted > 0;
             if is_in_use {
-                report.push(Demand { key: key.clone(), wanted, used: 0.0 });
+                report.push(Demand { key: key.clone(), wanted, used: 0.0, need: 0 });
             }
             is_in_use
         });

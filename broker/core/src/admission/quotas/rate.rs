@@ -47,7 +47,7 @@ impl RateShare {
         now: Instant,
     ) -> Self {
         let regulator = Regulator::new(limit);
-        let bucket = Mutex::new(Bucket::new(regulator.rate(&demands, own), now));
+        let bucket = Mutex::new(Bucket::new(regulator.rate(&demands, &[], own), now));
         Self {
             limiter: Arc::new(RateLimiter { key, limit, bucket, counters }),
             regulator,
@@ -60,8 +60,9 @@ impl RateShare {
     ///
     /// A limit holds for the whole cluster. The nodes exchange their *demands*, the parts of the limit that they want,
     /// and each computes its own share from all of them. A demand of `WHOLE` asks for the entire limit. `demands` has
-    /// one entry for each node, and the entry at `own` is replaced with this node's new measurement.
-    pub(super) fn update(&mut self, (mut demands, own): (Vec<u64>, usize), now: Instant) -> (Usage, u64) {
+    /// one entry for each node, and the entry at `own` is replaced with this node's new measurement. The same holds for
+    /// `needs`, which has each node's [`Regulator::need`].
+    pub(super) fn update(&mut self, (mut demands, own): (Vec<u64>, usize), mut needs: Vec<u32>, now: Instant) -> (Usage, u64) {
         let elapsed = now.saturating_duration_since(self.updated_at).max(Duration::from_millis(1));
         self.updated_at = now;
         if Arc::strong_count(&self.limiter) > 1 {
@@ -78,7 +79,9 @@ impl RateShare {
             demands[own] = demands[own].max(WHOLE);
         }
 
-        bucket.set_rate(self.regulator.rate(&demands, own), now);
+        needs.resize(demands.len(), 0);
+        needs[own] = self.regulator.need(usage);
+        bucket.set_rate(self.regulator.rate(&demands, &needs, own), now);
         (usage, demands[own])
     }
 

@@ -212,6 +212,31 @@ fn a_huge_batch_gains_nothing_and_blocks_nobody() {
 }
 
 #[test]
+fn large_batches_on_several_nodes_complete_one_after_another() {
+    let mut cluster = Cluster::limited_to_1000(3);
+    (0..3).for_each(|node| cluster.add(node, "a", 10_000, 0));
+
+    // With equal shares, all three would complete together, every 30 s.
+    let mut batches = [0; 3];
+    for window in 0..6 {
+        let sent = cluster.run(18_000);
+        assert!(sent.iter().any(|records| *records > 0), "nothing was sent in window {window}");
+        batches.iter_mut().zip(sent).for_each(|(count, records)| *count += records / 10_000);
+    }
+    assert!((9..=10).contains(&batches.iter().sum::<u64>()), "{batches:?}");
+    assert!(batches.iter().all(|count| *count >= 2), "{batches:?}");
+}
+
+#[test]
+fn large_batches_take_nothing_from_a_node_with_small_ones() {
+    let mut cluster = Cluster::limited_to_1000(3);
+    for (node, records) in [(0, 10_000), (1, 10_000), (2, 5)] {
+        cluster.add(node, "a", records, 0);
+    }
+    assert!((9_000..=11_000).contains(&cluster.run(30_000)[2]));
+}
+
+#[test]
 fn many_flows_do_not_starve_another_principal() {
     let mut cluster = Cluster::limited_to_1000(1);
     (0..50).for_each(|_| cluster.add(0, "many", 1, 0));

@@ -88,13 +88,14 @@ impl QuotaController {
     }
 
     fn send(&self, nodes: &[NodeId], demands: Vec<Demand>) {
-        let limit = |Demand { key, wanted, used }| Limit {
+        let limit = |Demand { key, wanted, used, need }| Limit {
             policy: key.policy.name.to_string(),
             version: key.policy.version,
             resource: key.resource as u32,
             subject: key.subject.to_string(),
             wanted,
             used,
+            need,
         };
         let report = Demands { limits: demands.into_iter().map(limit).collect(), ..Demands::default() };
         for other in nodes.iter().filter(|other| **other != self.node.id()) {
@@ -109,10 +110,10 @@ pub(crate) fn receive_report(local: &LocalNode, node: NodeId, report: Demands) {
         return super::storage_quotas::receive_report(local, node, report.storage);
     }
 
-    let demand = |Limit { policy, version, resource, subject, wanted, used }| {
+    let demand = |Limit { policy, version, resource, subject, wanted, used, need }| {
         let policy = PolicyRef::new(policy, version);
         let resource = Resource::from_number(resource)?;
-        Some(Demand { key: QuotaKey { policy, resource, subject: subject.into() }, wanted, used })
+        Some(Demand { key: QuotaKey { policy, resource, subject: subject.into() }, wanted, used, need })
     };
     local.admission.quotas.record_report(node, report.limits.into_iter().filter_map(demand));
 }
