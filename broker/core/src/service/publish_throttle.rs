@@ -149,7 +149,7 @@ impl<R> PublishThrottle<R> {
     }
 
     /// Like [`Self::offer`], for a batch without a deadline. It is refused after it has been the first of its topic for
-    /// `wait_max`, so a topic's batches are also refused in order.
+    /// `wait_max`, and with it the later batches of its partition that may not overtake it.
     pub fn offer_within(&mut self, mut publish: Publish<R>, wait_max: Option<Duration>) -> Option<Released<R>> {
         if self.is_empty() && !self.limits.quotas().is_active() {
             if !self.limits.meters.is_empty() {
@@ -232,9 +232,15 @@ impl<R> PublishThrottle<R> {
         let mut overdue = Vec::new();
         let mut last_with_deadline = None;
         for (topic, queue) in &self.queues {
+            let mut refused_partition = None;
             for (at, Waiting { publish, wait_max, first_since, .. }) in queue.iter().enumerate() {
                 let was_first_for_too_long = at == 0 && wait_max.is_some_and(|wait| now >= *first_since + wait);
-                if was_first_for_too_long {
+                // The partition would refuse such a batch after its own wait, for a gap in the sequence. librdkafka then
+                // stops sending to all nodes, until each has responded to all of its requests.
+                let would_overtake =
+                    refused_partition == Some(publish.partition) && publish.batch.precondition.is_some();
+                if was_first_for_too_long || would_overtake {
+                    refused_partition = Some(publish.partition);
                     overdue.push((*topic, at, self.limits.refusal(publish, STILL_WAITING)));
                     continue;
                 }

@@ -19,6 +19,7 @@
 //! | `groups` | consumer groups and their offsets |
 //! | `share` | share groups, which are queues |
 //! | `transactions` | the coordinator's APIs, for producers and operators |
+//! | `throttle_time` | how much of a wait for a rate limit is reported |
 //! | `topics` | topics, offsets and leader epochs in Kafka's types |
 //! | `metadata`, `produce`, `fetch`, `offsets` | the APIs for records |
 
@@ -42,6 +43,7 @@ mod request_memory;
 mod sasl;
 mod share;
 mod socket;
+mod throttle_time;
 mod topics;
 mod transactions;
 

@@ -1,6 +1,6 @@
 //! Tests of the order in which a stream's batches leave its rate limits.
 
-use busbar_broker::service::publish_throttle::Publish;
+use busbar_broker::{partition::sequencer::Precondition, service::publish_throttle::Publish};
 use busbar_machine::catalog::{Entity, EntityChange, FeatureLevel};
 
 use super::*;
@@ -26,8 +26,21 @@ fn sized(topic: TopicId, bytes: usize) -> Publish<usize> {
     Publish { topic, partition: PartitionId::new(0), batch, reply: bytes }
 }
 
+/// Marks a batch that may not overtake an earlier one of its partition.
+struct InOrder;
+
+impl Precondition for InOrder {
+    fn check(&self, _: &busbar_proto::batch::BatchHeader, _: i64) -> Result<(), busbar_proto::Refusal> {
+        Ok(())
+    }
+
+    fn check_resume(&self, _: &busbar_proto::batch::BatchHeader, _: bool) -> Result<(), busbar_proto::Refusal> {
+        Ok(())
+    }
+}
+
 #[tokio::test]
-async fn no_batch_passes_a_refusal_that_is_not_returned_yet() {
+async fn no_batch_passes_a_refusal() {
     let disk = TestDisk::new(Arc::new(MemoryState::default()));
     let node = start(&disk, ANY_PORTS, None).await;
     let broker: &Broker = node.broker();
@@ -56,6 +69,19 @@ async fn no_batch_passes_a_refusal_that_is_not_returned_yet() {
     assert_eq!(throttle.next().await.0.topic, TOPIC);
     assert!(throttle.offer(sized(OTHER, 1)).is_none());
     for expected in [(LARGE, false), (1, true)] {
+        let (released, decision) = throttle.next().await;
+        assert_eq!((released.reply, decision.is_ok()), expected);
+    }
+
+    // A small batch would be paid at once, so only the refusal before it can refuse it.
+    let mut throttle = broker.publish_throttle(&context);
+    let mut ordered = sized(TOPIC, 2);
+    ordered.batch.precondition = Some(Arc::new(InOrder));
+    assert!(throttle.offer_within(sized(TOPIC, LARGE), Some(Duration::ZERO)).is_none());
+    for later in [ordered, sized(TOPIC, 1)] {
+        assert!(throttle.offer_within(later, Some(TIMEOUT)).is_none());
+    }
+    for expected in [(LARGE, false), (2, false), (1, true)] {
         let (released, decision) = throttle.next().await;
         assert_eq!((released.reply, decision.is_ok()), expected);
     }

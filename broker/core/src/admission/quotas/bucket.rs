@@ -270,7 +270,8 @@ impl<W> Bucket<W> {
             (account.waiters.iter().map(|waiter| waiter.cost).sum::<f64>() - account.credit).max(0.0)
         };
         let backlog = self.accounts.values().map(unpaid).sum();
-        let paying = || self.accounts.values().filter_map(|account| Some((account.waiters.front()?.cost, account.need())));
+        let paying =
+            || self.accounts.values().filter_map(|account| Some((account.waiters.front()?.cost, account.need())));
         let smallest_cost = paying().map(|(cost, _)| cost).reduce(f64::min).unwrap_or_default();
         let smallest_need = paying().map(|(_, need)| need).reduce(f64::min).unwrap_or_default();
         let next = Usage { has_waited: self.waiting > 0, ..Usage::default() };

@@ -62,7 +62,12 @@ impl RateShare {
     /// and each computes its own share from all of them. A demand of `WHOLE` asks for the entire limit. `demands` has
     /// one entry for each node, and the entry at `own` is replaced with this node's new measurement. The same holds for
     /// `needs`, which has each node's [`Regulator::need`].
-    pub(super) fn update(&mut self, (mut demands, own): (Vec<u64>, usize), mut needs: Vec<u32>, now: Instant) -> (Usage, u64) {
+    pub(super) fn update(
+        &mut self,
+        (mut demands, own): (Vec<u64>, usize),
+        mut needs: Vec<u32>,
+        now: Instant,
+    ) -> (Usage, u64) {
         let elapsed = now.saturating_duration_since(self.updated_at).max(Duration::from_millis(1));
         self.updated_at = now;
         if Arc::strong_count(&self.limiter) > 1 {

@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     connection::tracker::{PoolKind, Reservation, TrackedConnection, Turn},
-    kafka::{Call, topics},
+    kafka::{Call, throttle_time, topics},
 };
 
 /// The most bytes in a response, whatever the client allows.
@@ -258,7 +258,7 @@ impl<'a> Gather<'a> {
                 _timed_out = tokio::time::timeout((deadline - now).min(CONTACT_CHECK_INTERVAL), self.wait()) => {}
             }
             if self.is_throttled {
-                self.throttled += clock.now().saturating_duration_since(now);
+                self.throttled = throttle_time::add(self.throttled, clock.now().saturating_duration_since(now));
             }
         }
     }

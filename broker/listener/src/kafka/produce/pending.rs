@@ -14,7 +14,7 @@ use busbar_proto::{Offset, PartitionId, Reason, TopicId, batch::BatchHeader};
 use parking_lot::Mutex;
 
 use super::{codes::Failure, faults::Delays, order::PartitionOrder, sequences::Outcome};
-use crate::kafka::{Call, topics};
+use crate::kafka::{Call, throttle_time, topics};
 
 /// The memory that a request, a topic or a partition is charged with, including an error message.
 const ELEMENT_BYTES: usize = 256;
@@ -78,7 +78,8 @@ pub(super) struct ThrottleTime(Arc<Mutex<Results>>);
 
 impl ThrottleTime {
     pub(super) fn add(&self, waited: Duration) {
-        self.0.lock().throttled += waited;
+        let throttled = &mut self.0.lock().throttled;
+        *throttled = throttle_time::add(*throttled, waited);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Takes a connection's batches through the rate limits to their partitions. While a batch waits, batches of other
 //! topics pass it and are stored. Only their responses wait, because the protocol sends responses in order.
 //!
-//! Invariants: a topic's batches reach their partitions, or are refused, in the order in which they arrived.
+//! Invariants: a partition's batches reach it, or are refused, in the order in which they arrived.
 //! [`Throttled`] has no task, so the connection must drive it whenever it waits for a response.
 
 use std::{
