@@ -130,7 +130,7 @@ mod tests {
     use std::path::Path;
 
     use busbar_env::state::MemoryState;
-    use busbar_storage::{Entry, LogOptions, Threading, Vote, sim::SimVfs};
+    use busbar_storage::{Entry, LogOptions, Threading, Vote, sim::SimVfs, vfs::real::RealVfs};
     use bytes::Bytes;
 
     use super::*;
@@ -154,6 +154,19 @@ mod tests {
         engine.leave_group(busbar_storage::GroupId(7)).unwrap();
         engine.drive();
         engine
+    }
+
+    #[tokio::test]
+    async fn a_replica_that_returns_at_once_waits_for_its_old_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
+        let store = MemoryState::default();
+        // The engine's thread deletes the files after `leave_group` has returned.
+        for _ in 0..4 {
+            drop(open_log_after_removal(&engine, &store, GROUP).await.unwrap());
+            engine.leave_group(busbar_storage::GroupId(GROUP.get())).unwrap();
+        }
     }
 
     /// Otherwise the node could vote twice in one term, and elect a candidate that lacks entries it had acknowledged.
