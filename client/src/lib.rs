@@ -148,7 +148,6 @@ pub mod admin;
 pub mod blocking;
 mod client;
 mod cluster;
-mod companion_topic;
 mod concurrent;
 pub mod consumer;
 mod context;
@@ -186,7 +185,8 @@ mod test_support;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod transactional;
-pub mod types;
+pub mod topic_link;
+mod types;
 pub mod why;
 
 #[cfg(feature = "cloudevents")]

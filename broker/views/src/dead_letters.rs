@@ -8,7 +8,7 @@ use busbar_client::{
     internal::{self, LOOKUPS_AT_ONCE, LossWarning},
 };
 use busbar_proto::{
-    derived::{ReplayTopic, origin_of_dead_letters},
+    derived::ReplayTopic,
     limits::GROUP_NAME_BYTES_MAX,
 };
 use serde::Serialize;
@@ -19,14 +19,15 @@ use crate::topics::topic_id_text;
 /// A publisher of dead letters chooses the names in them, so their number and their length are bounded.
 const SOURCES_MAX: usize = 1_000;
 
-/// The topics with the default name of a dead-letter topic that the caller may read, by name.
+/// The dead-letter topics that the caller may read, by name.
 ///
 /// # Errors
 /// No broker responds.
 pub async fn readable_topics(client: &Client) -> Result<Vec<String>, ClientError> {
     let admin = client.admin();
     let mut topics = admin.list_topics().await?;
-    topics.retain(|topic| origin_of_dead_letters(&topic.name).is_some());
+    let links = crate::ownership::Links::all(&admin).await?;
+    topics.retain(|topic| links.holds_dead_letters(&topic.name));
 
     let checks = Vec::from_iter(topics.into_iter().map(|topic| if_readable(&admin, topic.name)));
     let checked = internal::all(LOOKUPS_AT_ONCE, checks).await;

@@ -6,7 +6,7 @@ use busbar_client::{ClusterTraffic, ops};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::some_unless_empty;
+use super::{ownership::Owner, some_unless_empty};
 
 /// Rates are means over the last 5 s, and for groups over the last 10 s. Each list has the busiest first.
 #[derive(Debug, Serialize, ToSchema)]
@@ -45,6 +45,10 @@ pub struct TopicFlow {
     /// The policy whose storage quota is full, so that publishes are refused.
     #[schema(required)]
     pub full_quota: Option<String>,
+    /// Only in a topic that holds other topics' dead letters, replays, replies or copies, or a journal.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub owners: Vec<Owner>,
 }
 
 /// The length of a topic's logs, which includes deleted records until their segment is removed.
@@ -307,6 +311,7 @@ impl From<&ops::TopicTraffic> for TopicFlow {
             held_back_ms: usage.held_back_ms,
             batches_per_second: wire.batches_per_second.unwrap_or_default(),
             full_quota: wire.full_quota.clone(),
+            owners: Vec::new(),
         }
     }
 }

@@ -23,6 +23,7 @@ pub mod group_filter;
 pub mod groups;
 pub mod json;
 pub mod keys;
+pub mod ownership;
 pub mod pause;
 pub mod policies;
 pub mod position;

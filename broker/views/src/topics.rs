@@ -7,6 +7,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::{
+    ownership::Owner,
     remote::{RemotePartition, RemoteSettings},
     some_unless_zero,
     usage::Usage,
@@ -23,6 +24,10 @@ pub struct Topic {
     /// Only on request, and only if a node reports usage.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
+    /// Only in a topic that holds other topics' dead letters, replays, replies or copies, or a journal.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub owners: Vec<Owner>,
 }
 
 /// A topic, with what a list of topics leaves out.
@@ -66,6 +71,7 @@ impl From<v1::Topic> for Topic {
             partitions: topic.partitions.len(),
             settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index),
             usage: None,
+            owners: Vec::new(),
         }
     }
 }
@@ -78,6 +84,7 @@ impl From<v1::DescribeTopicResponse> for Topic {
             partitions: topic.partitions.len(),
             settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index),
             usage: None,
+            owners: Vec::new(),
         }
     }
 }

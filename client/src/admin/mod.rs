@@ -10,6 +10,7 @@ mod group_offsets;
 pub(crate) mod kafka_groups;
 mod lineage;
 pub(crate) mod monitoring;
+mod ownership;
 mod pause;
 pub(crate) mod placement;
 mod policies;

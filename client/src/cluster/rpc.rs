@@ -155,8 +155,8 @@ rpcs! {
         get_partition_counts(ops::GetPartitionCountsRequest) -> ops::GetPartitionCountsResponse;
         trim_topic(ops::TrimTopicRequest) -> ops::TrimTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
-        add_companion_topic(ops::AddCompanionTopicRequest) -> ops::AddCompanionTopicResponse;
-        exclude_from_patterns(ops::ExcludeFromPatternsRequest) -> ops::ExcludeFromPatternsResponse;
+        link_topic(ops::LinkTopicRequest) -> ops::LinkTopicResponse;
+        list_topic_links(ops::ListTopicLinksRequest) -> ops::ListTopicLinksResponse;
         announce_discard(ops::AnnounceDiscardRequest) -> ops::AnnounceDiscardResponse;
         list_topic_ancestors(ops::ListTopicAncestorsRequest) -> ops::ListTopicAncestorsResponse;
     }

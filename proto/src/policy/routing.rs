@@ -51,6 +51,12 @@ impl Policy {
         self.split.iter().any(|split| split.topic == topic) || self.shadow.iter().any(|shadow| shadow.topic == topic)
     }
 
+    /// Whether the policy has a shadow for some producers of `topic`.
+    pub fn shadows(&self, topic: &str) -> bool {
+        let is_selected = self.topics.is_empty() || self.topics.iter().any(|pattern| pattern.matches(topic));
+        self.shadow.is_some() && is_selected && !self.routes_to(topic)
+    }
+
     /// Whether the policy has a split for the producers of `scope`.
     pub fn splits(&self, scope: Scope<'_>) -> bool {
         !self.split.is_empty() && !self.routes_to(scope.topic) && scope.is_selected_by(self)

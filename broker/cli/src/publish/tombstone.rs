@@ -3,8 +3,7 @@
 //! Invariant: the warning recommends only a command that the topic accepts, and that keeps the topic's retention.
 
 use busbar_client::{Admin, ClientError, Producer, internal};
-use busbar_proto::derived;
-use busbar_views::topics::Storage;
+use busbar_views::{ownership::Links, topics::Storage};
 
 use crate::output::diagnose;
 
@@ -22,7 +21,7 @@ pub(super) async fn check(admin: &Admin, topic: &str, producer: &Producer) {
 
 async fn advice(admin: &Admin, topic: &str) -> Result<String, ClientError> {
     let trim = format!("only retention and `busbar topic trim {topic} --before POSITION` delete its records");
-    if derived::concerns_dead_letters(topic) {
+    if Links::of(admin, topic).await?.serves_dead_letters(topic) {
         return Ok(format!("it serves dead letters, so {trim}"));
     }
 

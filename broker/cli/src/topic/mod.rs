@@ -22,6 +22,7 @@ use busbar_client::{
 };
 use busbar_proto::{TopicName, ops::CheckTopicChangeRequest, v1};
 use busbar_views::{
+    ownership::{Links, Owned, Owner},
     topics::{Deleted, Partition, Storage, Topic, TopicConfigs, TopicDetails, TopicSettings, topic_id_text},
     usage::Usage,
 };
@@ -565,6 +566,11 @@ struct Description {
     partitions: Vec<Partition>,
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<Usage>,
+    /// The topics whose dead letters, replays, replies, copies or journal this topic holds.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    owners: Vec<Owner>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    owns: Vec<Owned>,
 }
 
 async fn describe(args: DescribeArgs) -> anyhow::Result<()> {
@@ -586,9 +592,12 @@ async fn describe_one(client: &Client, name: &str) -> anyhow::Result<Description
     let remote = admin.topic_configs().remote_status(&topic).await?;
     let mut partitions = Partition::of_topic(topic.partitions.clone(), &sets, &remote);
     let usage = usage::of_topic(client, &topic, &mut partitions).await;
+    let links = Links::of(&admin, name).await?;
 
     Ok(Description {
         usage,
+        owners: links.owners(name),
+        owns: links.owned_by(name),
         id: topic_id_text(&topic.id),
         name: topic.name,
         settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index),
@@ -632,6 +641,13 @@ fn description_text(topic: &Description) -> String {
     }
     if topic.storage.restoring.is_some() {
         text += "\n\nthe topic is being restored, and serves no client until that ends";
+    }
+    if !topic.owners.is_empty() {
+        text += &format!("\n\nholds: {}", Vec::from_iter(topic.owners.iter().map(Owner::text)).join(", "));
+    }
+    if !topic.owns.is_empty() {
+        let owned = topic.owns.iter().map(|it| format!("{} ({})", it.topic, it.role.replace('_', " ")));
+        text += &format!("\n\nowns: {}", Vec::from_iter(owned).join(", "));
     }
     if let Some(usage) = &topic.usage {
         text += &format!("\n\n{}", usage::summary(usage, topic.partitions.len()));

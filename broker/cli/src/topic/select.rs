@@ -4,7 +4,8 @@
 
 use anyhow::Context as _;
 use busbar_client::{Admin, Client, Reason};
-use busbar_proto::{derived, topic_configs::MATCH_PATTERNS};
+use busbar_proto::topic_configs::MATCH_PATTERNS;
+use busbar_views::ownership::Links;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
@@ -62,7 +63,8 @@ pub(super) async fn resolve(admin: &Admin, selectors: &[Selector]) -> anyhow::Re
 
 /// Leaves out the topics that may hold dead letters, and names them.
 async fn without_dead_letters(admin: &Admin, names: &[String]) -> anyhow::Result<Vec<String>> {
-    let checks = stream::iter(names).map(|name| may_hold_dead_letters(admin, name));
+    let links = Links::all(admin).await.context("can't tell which topics hold dead letters")?;
+    let checks = stream::iter(names).map(|name| may_hold_dead_letters(admin, &links, name));
     let verdicts: Vec<bool> = checks.buffered(READS_AT_ONCE).try_collect().await?;
 
     let mut ordinary = Vec::new();
@@ -85,8 +87,8 @@ async fn without_dead_letters(admin: &Admin, names: &[String]) -> anyhow::Result
 }
 
 /// Also true of the journal that says which dead letters are dealt with, and of the replays that wait for a group.
-async fn may_hold_dead_letters(admin: &Admin, name: &str) -> anyhow::Result<bool> {
-    if derived::concerns_dead_letters(name) {
+async fn may_hold_dead_letters(admin: &Admin, links: &Links, name: &str) -> anyhow::Result<bool> {
+    if links.serves_dead_letters(name) {
         return Ok(true);
     }
 

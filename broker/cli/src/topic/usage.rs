@@ -5,6 +5,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use busbar_client::Client;
 use busbar_proto::{time::time_text, v1};
 use busbar_views::{
+    ownership::Links,
     topics::{Partition, Topic},
     usage::{Usage, UsageReports},
 };
@@ -54,6 +55,10 @@ pub(super) async fn list_topics(args: ListArgs) -> anyhow::Result<()> {
         Some(reports) => listed.into_iter().map(|topic| reports.attach_to(topic)).collect(),
         None => listed.into_iter().map(Topic::from).collect(),
     };
+    let links = Links::all(&client.admin()).await?;
+    for topic in &mut topics {
+        topic.owners = links.owners(&topic.name);
+    }
     warn_if_incomplete(topics.iter().filter_map(|topic| topic.usage.as_ref()));
 
     match args.sort {
@@ -67,6 +72,7 @@ pub(super) async fn list_topics(args: ListArgs) -> anyhow::Result<()> {
 }
 
 fn table(all: &Topics) -> String {
+    let holds_head = if all.topics.iter().any(|topic| !topic.owners.is_empty()) { "holds" } else { "" };
     let mut table = Table::new([
         "topic",
         "partitions",
@@ -77,6 +83,7 @@ fn table(all: &Topics) -> String {
         "records",
         "last write",
         "last read",
+        holds_head,
     ]);
     for topic in &all.topics {
         let [size, on_all_nodes, records, last_write] = match &topic.usage {
@@ -93,9 +100,19 @@ fn table(all: &Topics) -> String {
             records,
             last_write,
             topic.usage.as_ref().map_or_else(|| "?".to_owned(), last_read),
+            holds_text(topic),
         ]);
     }
     table.to_string()
+}
+
+/// A shared topic may have thousands of owners, so only the first is named.
+fn holds_text(topic: &Topic) -> String {
+    match topic.owners.as_slice() {
+        [] => String::new(),
+        [only] => only.text(),
+        [first, others @ ..] => format!("{} and {} more", first.text(), others.len()),
+    }
 }
 
 /// The usage of one topic. Also sets the sizes of its `partitions`. Warns if the usage is incomplete or unknown.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{Catalog, DerivedTopic, REPLICAS_DEFAULT};
+use busbar_machine::catalog::{Catalog, REPLICAS_DEFAULT, Role};
 use busbar_proto::{NodeId, Reason, Refusal};
 
 use super::LocalNode;
@@ -56,17 +56,14 @@ pub(crate) async fn wait_for_initial_nodes(local: &LocalNode, replicas: usize) -
 
 /// The most replicas of a topic whose dead letters or replays go to the topic `name`; 0 if there is no such topic.
 pub(crate) fn origin_replicas(catalog: &Catalog, name: &str) -> u32 {
-    let by_suffix = match DerivedTopic::of(name) {
-        Some(
-            DerivedTopic::DeadLetters { origin }
-            | DerivedTopic::Journal { origin }
-            | DerivedTopic::Replays { origin, .. },
-        ) => Some(origin),
-        Some(DerivedTopic::Replies { .. }) | None => None,
-    };
-    let origins = dead_letter_origins(catalog.entity_configs(), name).chain(by_suffix);
-    let topics = origins.filter_map(|origin| catalog.topics().by_name(origin));
-    topics.map(|topic| catalog.replicas_of(topic)).max().unwrap_or(0)
+    let topics = catalog.topics();
+    let existing = topics.by_name(name);
+    let by_table = existing.and_then(|topic| catalog.inherited_replicas(topic));
+    // A topic that is about to be created has no link yet, and a queue links its choice only when it runs.
+    let by_name = Role::of_name(name).filter(|(role, _)| existing.is_none() && role.is_part_of_owner());
+    let origins = dead_letter_origins(catalog.entity_configs(), name).chain(by_name.map(|(_, origin)| origin));
+    let future = origins.filter_map(|origin| topics.by_name(origin));
+    future.map(|topic| catalog.replicas_of(topic)).chain(by_table).max().unwrap_or(0)
 }
 
 /// An initial node is a member of the catalog's Raft group before its first start.

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Catalog, Command, DerivedTopic, PlacedSet, RestoreCommand, Topic, TopicKind};
+use busbar_machine::catalog::{Catalog, Command, PlacedSet, RestoreCommand, Role, Topic, TopicKind};
 use busbar_proto::{
     ErrorCode, NodeId, Refusal, TopicId, ops,
     policy::{Policy, Scope},
@@ -59,26 +59,21 @@ impl<'a> Expansion<'a> {
     /// Whether this gives an existing topic its dead-letter topic or journal. Consumers would stop without those. The
     /// conditions keep a team from making any number of topics or partitions in this way.
     fn is_needed_by_consumers(self, catalog: &Catalog) -> bool {
-        let origin = match DerivedTopic::of(self.topic) {
-            Some(DerivedTopic::DeadLetters { origin }) if !holds_dead_letters_or_journal(origin) => origin,
-            Some(DerivedTopic::Journal { origin }) if !is_journal(origin) => origin,
-            _ => return false,
+        let Some((role, owner)) = Role::of_name(self.topic) else { return false };
+        let Some(owner) = catalog.topics().by_name(owner) else { return false };
+        let is_needed = match role {
+            Role::DeadLetters => !matches!(Role::of_name(owner.name.as_str()), Some((Role::DeadLetters | Role::Journal, _))),
+            Role::Journal => true,
+            Role::Replays | Role::Replies | Role::Shadow => false,
         };
-        catalog.topics().by_name(origin).is_some_and(|origin| self.partitions <= origin.partition_count())
+        is_needed && self.partitions <= owner.partition_count()
     }
-}
-
-fn is_journal(name: &str) -> bool {
-    matches!(DerivedTopic::of(name), Some(DerivedTopic::Journal { .. }))
-}
-
-fn holds_dead_letters_or_journal(name: &str) -> bool {
-    matches!(DerivedTopic::of(name), Some(DerivedTopic::DeadLetters { .. } | DerivedTopic::Journal { .. }))
 }
 
 /// Whether all records of `topic` may draw on the reserve of a full quota.
 pub(crate) fn may_use_reserve(catalog: &Catalog, topic: &Topic) -> bool {
-    holds_dead_letters_or_journal(topic.name.as_str()) || catalog.topics().companions().contains(&topic.name)
+    let table = catalog.topics().ownership();
+    table.has_role(topic.id, Role::DeadLetters) || table.has_role(topic.id, Role::Journal)
 }
 
 /// Whether a quota limits the bytes of a topic.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{Access, Cleanup, DerivedTopic, Operation};
+use busbar_machine::catalog::{Access, Cleanup, Operation};
 use busbar_proto::{Offset, Reason, Refusal, TopicId, limits::TRIM_PARTITIONS_MAX, ops};
 use futures::future::{BoxFuture, join_all};
 
@@ -51,7 +51,8 @@ pub async fn delete_records(
         tracing::warn!(topic, partition = %replica.partition(), %last_stable, "an open transaction limits a deletion");
     }
 
-    if let Some(DerivedTopic::Journal { origin }) = DerivedTopic::of(topic) {
+    let journaled = broker.catalog().read(|catalog| Some(catalog.topics().journaled_by(topic)?.name.clone()));
+    if let Some(origin) = journaled {
         tracing::warn!(
             topic,
             "deleting from a replay journal: replayed and discarded dead letters of {origin} become pending again"

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use busbar_delivery::dead_letter::batch_limit_for;
 use busbar_machine::catalog::{
-    Catalog, Command, CompanionUpload, ConfigChange, DerivedTopic, Growth, Outcome, RelationCommand, Topic, TopicConfig,
+    Catalog, Command, Role, Tie, ConfigChange, Growth, Outcome, RelationCommand, Topic, TopicConfig,
 };
 use busbar_proto::{Reason, Refusal, TopicId};
 
@@ -84,24 +84,16 @@ pub(super) async fn grow(node: &LocalNode, topic: &Topic, partitions: u32) -> Re
     Ok(())
 }
 
-/// The topics that hold records of `origin` as dead letters or replays. A chosen dead-letter topic may be another
-/// team's, so it counts only if its chooser or the caller may alter it.
+/// The topics that hold records of `origin` as dead letters or replays, and state no batch limit of their own. A chosen
+/// dead-letter topic may be another team's, so it counts only if its chooser or the caller may alter it.
 pub(super) fn copies_of(catalog: &Catalog, origin: &Topic, may_alter: impl Fn(&str) -> bool) -> Vec<Topic> {
-    let topics = catalog.topics();
-    let is_derived = |topic: &&Topic| match DerivedTopic::of(topic.name.as_str()) {
-        Some(DerivedTopic::DeadLetters { origin: name } | DerivedTopic::Replays { origin: name, .. }) => {
-            name == origin.name.as_str()
-        }
-        _ => false,
-    };
-    let mut copies: Vec<Topic> = topics.iter().filter(is_derived).cloned().collect();
-
-    for (name, upload) in topics.companions().of(origin.id) {
-        if upload == CompanionUpload::Automatic || may_alter(name.as_str()) {
-            copies.extend(topics.by_name(name.as_str()).cloned());
-        }
-    }
-    copies
+    let owned = catalog.topics().owned_by(origin.id);
+    let copies = owned.filter(|(_, link)| matches!(link.role, Role::DeadLetters | Role::Replays));
+    let following = copies.filter(|(topic, link)| match link.tie {
+        Tie::Unapproved => may_alter(topic.name.as_str()),
+        Tie::Approved | Tie::Dedicated | Tie::Derived => !topic.stated.batch_limit,
+    });
+    following.map(|(topic, _)| topic.clone()).collect()
 }
 
 /// The change that makes room in `topic` for the largest record of an origin with this batch limit, if it lacks room.
@@ -159,9 +151,8 @@ pub(super) async fn keep_empty_leftovers(node: &LocalNode, name: &str) -> Result
     Ok(())
 }
 
-/// Whether `leftover` is a companion of a topic that exists, and is not among the `leftovers` itself.
+/// Whether `leftover` was chosen by a topic that exists, and is not among the `leftovers` itself.
 fn serves_another(catalog: &Catalog, leftover: &Topic, leftovers: &[Topic]) -> bool {
-    let topics = catalog.topics();
-    let is_another = |id: TopicId| topics.by_id(id).is_some() && leftovers.iter().all(|topic| topic.id != id);
-    topics.companions().owners(&leftover.name).any(is_another)
+    let is_another = |owner: &Topic| leftovers.iter().all(|topic| topic.id != owner.id);
+    catalog.topics().owners_of(leftover.id).any(|(owner, link)| link.tie != Tie::Derived && is_another(owner))
 }

@@ -30,8 +30,8 @@
 //! | [`settings`] | applies and exports a file of settings |
 //! | `users` | administration of users; the caller's identity |
 //! | `restore` | restores from the bucket of another cluster |
-//! | `relations` | a topic's companions and ancestors |
-//! | `pattern_exclusion` | keeps the topics for dead letters, replies and journals out of patterns |
+//! | `relations` | a topic's owners and ancestors |
+//! | `linking`, `pattern_exclusion` | links a chosen topic to its owners, which keeps it out of patterns |
 //! | `derived_topics` | creates dead-letter topics and replay topics |
 //! | `upload` | brings the bucket up to date on request |
 //! | `append_times` | the append time of a duplicate batch |
@@ -57,6 +57,7 @@ pub mod fetch;
 pub mod groups;
 mod join;
 pub mod keys;
+mod linking;
 pub mod loss;
 pub mod metadata;
 pub mod monitoring;

@@ -1,8 +1,8 @@
-//! Keeps a topic that was chosen for dead letters, replies or a journal out of all patterns, by setting the topic's
-//! config [`MATCH_PATTERNS`] to `false`. The config lasts as long as the topic, and users can see and change it.
+//! Keeps a chosen topic out of all patterns by setting its config [`MATCH_PATTERNS`] to `false`. That takes the place of
+//! a [link](super::linking) below feature level 15, and for the clients of 0.7.0.
 //!
-//! Invariant: a choice never takes records from the readers of a pattern. So it excludes only a topic that the chooser
-//! may alter and that has never had a record, and never changes a config that is set.
+//! Invariant: it excludes only a topic that the chooser may alter and that has never had a record, and never changes a
+//! config that is set.
 
 use std::time::Duration;
 

@@ -1,15 +1,10 @@
-//! Records a topic's companions for clients and queues, and reports a restored topic's ancestors.
-//!
-//! Dead-letter topics and replay journals are examples of companions.
+//! Serves the requests that link a topic to its owner, and those that report a topic's owners and ancestors.
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::{
-    Access, Ancestor, Catalog, Command, CompanionUpload, Companions, DerivedTopic, MATCH_PATTERNS, Operation,
-    RelationCommand, Topic, TopicKind,
-};
+use busbar_machine::catalog::{Access, Ancestor, Catalog, DerivedTopic, Link, MATCH_PATTERNS, Operation, Role, Tie, Topic};
 use busbar_macros::boxed;
-use busbar_proto::{PartitionId, Reason, Refusal, TopicId, TopicName, ops};
+use busbar_proto::{PartitionId, Reason, Refusal, TopicId, ops};
 use bytes::Bytes;
 
 use super::{
@@ -19,9 +14,9 @@ use super::{
         Authorizer,
         topics::{is_visible, unknown_topic},
     },
-    derived_topics,
-    pattern_exclusion::{Exclusion, exclude_if_empty, has_had_records},
-    topic_configs::defaults::TopicDefaults,
+    linking::{self, Choice, find},
+    pattern_exclusion::{Exclusion, exclude_if_empty},
+    validate,
 };
 use crate::cluster::{LocalNode, local_node::unknown_topic_id};
 
@@ -36,8 +31,30 @@ impl RelationHandler {
         Self { node, authorizer }
     }
 
-    /// Records that a restore of `topic` needs `companion`. Returns the topics that a restore would still lack, because
-    /// the caller may not turn on their remote storage.
+    /// Records what a topic was chosen for.
+    #[boxed]
+    pub async fn link(
+        &self,
+        context: &RequestContext,
+        request: &ops::LinkTopicRequest,
+    ) -> Result<ops::LinkTopicResponse, Refusal> {
+        let topic = validate::topic_name(&request.topic)?;
+        let owner = if request.owner.is_empty() { None } else { Some(validate::topic_name(&request.owner)?) };
+        let role = match request.role() {
+            ops::TopicRole::DeadLetters => Role::DeadLetters,
+            ops::TopicRole::Journal => Role::Journal,
+            ops::TopicRole::Replies => Role::Replies,
+            ops::TopicRole::Shadow => Role::Shadow,
+            _ => {
+                let message = "a link needs a role: dead letters, journal, replies or shadow";
+                return Err(Refusal::new(Reason::InvalidArgument, message));
+            }
+        };
+        let owner = owner.as_ref().map(|name| name.as_str());
+        self.link_as(context, owner, role, topic.as_str()).await
+    }
+
+    /// Like [`Self::link`], for the clients of 0.7.0, which state no role. Returns the topics that a restore would lack.
     #[boxed]
     pub async fn add_companion(
         &self,
@@ -45,27 +62,64 @@ impl RelationHandler {
         topic: &str,
         companion: &str,
     ) -> Result<Vec<String>, Refusal> {
-        self.authorizer.require(context, Access::Publish(companion)).await?;
-        self.authorizer.require(context, Access::Subscribe(topic)).await?;
-        if topic == companion {
-            return Err(Refusal::new(Reason::InvalidArgument, format!("topic '{topic}' can't be its own companion")));
-        }
-
-        self.require_existing(context, topic).await?;
-        self.require_existing(context, companion).await?;
-
-        let links = Links::new(&self.node, topic, companion, |access| self.authorizer.allows(context, access));
-        if !links.are_stored(&self.node) {
-            let resource = format!("{topic} {companion}");
-            self.authorizer.audit().record(context, "topic.add_companion", &resource, links.store(&self.node)).await?;
-        }
-
-        let lacking = links.without_backup(&self.node).into_iter().map(|name| name.to_string());
-        Ok(lacking.filter(|name| is_visible(&self.authorizer, context, name)).collect())
+        let linked = self.link_as(context, Some(topic), Role::of_companion(topic, companion), companion).await?;
+        Ok(linked.without_backup)
     }
 
-    /// Excludes a topic for dead letters, replies or a journal from patterns. Returns true if patterns go on matching
-    /// the topic, because it has had records or the caller may not alter it.
+    async fn link_as(
+        &self,
+        context: &RequestContext,
+        owner: Option<&str>,
+        role: Role,
+        topic: &str,
+    ) -> Result<ops::LinkTopicResponse, Refusal> {
+        self.authorizer.require(context, Access::Publish(topic)).await?;
+        if let Some(owner) = owner {
+            self.authorizer.require(context, Access::Subscribe(owner)).await?;
+            if owner == topic {
+                return Err(Refusal::new(Reason::InvalidArgument, format!("topic '{topic}' can't own itself")));
+            }
+            self.require_existing(context, owner).await?;
+        }
+        self.require_existing(context, topic).await?;
+
+        let may_alter = |name: &str| self.authorizer.allows(context, Access::OnTopic(Operation::AlterConfigs, name));
+        let choice = Choice { topic, owners: owner.as_slice(), role, may_alter: &may_alter };
+        let linked = linking::link(&self.node, &choice).await?;
+        if linked.is_changed {
+            let resource = owner.map_or_else(|| topic.to_owned(), |owner| format!("{owner} {topic}"));
+            self.authorizer.audit().change(context, "topic.add_companion", &resource, &Ok(()));
+        }
+
+        let lacking = linked.without_backup.iter().map(|name| name.to_string());
+        let mut response = ops::LinkTopicResponse::default();
+        response.still_matches = linked.still_matches;
+        response.without_backup = lacking.filter(|name| is_visible(&self.authorizer, context, name)).collect();
+        Ok(response)
+    }
+
+    /// The links in which the topic `name` is the owner or is owned; all links if the name is empty. The caller gets
+    /// only the names that it may see.
+    #[boxed]
+    pub async fn links(&self, context: &RequestContext, name: &str) -> Result<ops::ListTopicLinksResponse, Refusal> {
+        self.authorizer.admit(context).await?;
+        let may_see = |name: &str| is_visible(&self.authorizer, context, name);
+
+        let mut response = ops::ListTopicLinksResponse::default();
+        if name.is_empty() || may_see(name) {
+            response.links = self.node.catalog.read(|catalog| link_views(catalog, name));
+        }
+        response.links.retain(|link| may_see(&link.topic));
+        for link in response.links.iter_mut().filter(|link| !link.owner.is_empty() && !may_see(&link.owner)) {
+            link.owner.clear();
+        }
+        response.links.sort_by(|a, b| (&a.topic, &a.owner, a.role).cmp(&(&b.topic, &b.owner, b.role)));
+        response.links.dedup_by(|a, b| (&a.topic, &a.owner, a.role) == (&b.topic, &b.owner, b.role));
+        Ok(response)
+    }
+
+    /// Excludes a topic from patterns, for the clients of 0.7.0. Returns true if patterns go on matching the topic,
+    /// because it has had records or the caller may not alter it.
     #[boxed]
     pub async fn exclude_from_patterns(&self, context: &RequestContext, topic: &str) -> Result<bool, Refusal> {
         self.authorizer.require(context, Access::Publish(topic)).await?;
@@ -130,113 +184,34 @@ fn ancestor_view(topic: &Topic, ancestor: &Ancestor) -> ops::TopicAncestor {
     view
 }
 
-fn find(node: &LocalNode, name: &str) -> Option<Topic> {
-    let topic = node.catalog.read(|catalog| catalog.topics().by_name(name).cloned());
-    topic.filter(|topic| topic.kind == TopicKind::Records)
+fn link_views(catalog: &Catalog, name: &str) -> Vec<ops::TopicLink> {
+    let topics = catalog.topics();
+    let table = topics.ownership();
+    let rows: Vec<(TopicId, Link)> = match topics.by_name(name) {
+        Some(topic) => {
+            table.links_of(topic.id).iter().map(|link| (topic.id, *link)).chain(table.owned_by(topic.id)).collect()
+        }
+        None if name.is_empty() => table.iter().collect(),
+        None => Vec::new(),
+    };
+    rows.into_iter().filter_map(|(id, link)| Some(link_view(catalog, topics.by_id(id)?, link))).collect()
 }
 
-/// The entries that the catalog needs for one companion: the companion itself, and the journal of its replays.
-pub(super) struct Links(Vec<Link>);
+fn link_view(catalog: &Catalog, topic: &Topic, link: Link) -> ops::TopicLink {
+    let topics = catalog.topics();
+    let owner = link.owner.and_then(|id| topics.by_id(id));
 
-impl Links {
-    /// `allows` decides for the principal that has chosen the companion. Missing topics get no entry.
-    pub(super) fn new(node: &LocalNode, topic: &str, companion: &str, allows: impl Fn(Access<'_>) -> bool) -> Self {
-        // A stored journal may have no entry yet. Without one it would get no backup before its next replay.
-        let journal = DerivedTopic::journal_of(companion);
-
-        let mut links = Vec::new();
-        for (owner_name, companion_name) in [(topic, companion), (companion, journal.as_str())] {
-            // A default name, such as `orders.dlq`, implies its owner without an entry.
-            if Companions::default_owner(companion_name) == Some(owner_name) {
-                continue;
-            }
-            let Some(owner) = find(node, owner_name) else { continue };
-            let Some(companion) = find(node, companion_name) else { continue };
-
-            // The cluster turns on the companion's remote storage only if the principal could do that itself.
-            let may_alter = allows(Access::OnTopic(Operation::AlterConfigs, companion_name));
-            let upload = if may_alter { CompanionUpload::Automatic } else { CompanionUpload::Manual };
-            links.push(Link { owner, companion, upload });
-        }
-        Self(links)
-    }
-
-    pub(super) fn are_stored(&self, node: &LocalNode) -> bool {
-        node.catalog.read(|catalog| self.0.iter().all(|link| link.is_stored(catalog)))
-    }
-
-    pub(super) async fn store(&self, node: &LocalNode) -> Result<(), Refusal> {
-        for link in &self.0 {
-            if !node.catalog.read(|catalog| link.is_stored(catalog)) {
-                link.store(node).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// The companions whose remote storage an operator has to turn on.
-    pub(super) fn without_backup(&self, node: &LocalNode) -> Vec<TopicName> {
-        let manual = self.0.iter().filter(|link| link.upload == CompanionUpload::Manual);
-        let lacking = manual.filter(|link| node.catalog.read(|catalog| link.lacks_backup(catalog)));
-        lacking.map(|link| link.companion.name.clone()).collect()
-    }
-}
-
-struct Link {
-    owner: Topic,
-    companion: Topic,
-    upload: CompanionUpload,
-}
-
-impl Link {
-    fn lacks_backup(&self, catalog: &Catalog) -> bool {
-        let topics = catalog.topics();
-        topics.should_be_remote(&self.owner) && topics.lacks_backup(&self.companion)
-    }
-
-    fn is_stored(&self, catalog: &Catalog) -> bool {
-        catalog.topics().companions().has(self.owner.id, &self.companion.name, self.upload)
-    }
-
-    async fn store(&self, node: &LocalNode) -> Result<(), Refusal> {
-        let topic = self.owner.id;
-        let companion = self.companion.name.clone();
-        // A queue tries again with every dead letter, and refused commands would fill the catalog's log.
-        node.catalog.read(|catalog| catalog.topics().companions().check_room(topic, &companion))?;
-        self.lift_default_retention(node).await?;
-
-        let command = RelationCommand::AddCompanion { topic, companion, upload: self.upload };
-        node.catalog.submit(Command::Relation(command)).await.map(drop)
-    }
-
-    /// A topic got the cluster's default retention before anyone chose it for dead letters, which must not expire by
-    /// default. This happens only at the first choice, so a retention that is set later stays.
-    async fn lift_default_retention(&self, node: &LocalNode) -> Result<(), Refusal> {
-        let name = &self.companion.name;
-        let config = &self.companion.config;
-        let may_alter = self.upload == CompanionUpload::Automatic;
-        let was_chosen = node.catalog.read(|catalog| {
-            let companions = catalog.topics().companions();
-            if may_alter { companions.contains_automatic(name) } else { companions.contains(name) }
-        });
-        // A topic with a derived name gets no default, so its retention is someone's choice.
-        let has_retention = config.retention_ms.is_some() || config.retention_bytes.is_some();
-        if was_chosen || !has_retention || DerivedTopic::of(name.as_str()).is_some() {
-            return Ok(());
-        }
-
-        // The right to publish is not enough to keep other people's records for longer.
-        let may_lift = may_alter || !has_had_records(node, &self.companion).await?;
-        let change = node.catalog.read(|catalog| TopicDefaults::of(catalog).lifted_retention(config));
-        let Some(change) = change.filter(|_| may_lift) else {
-            tracing::warn!(
-                "the retention of {name} will delete the dead letters there; `busbar topic set` can lift it"
-            );
-            return Ok(());
-        };
-
-        derived_topics::alter(node, &self.companion, change).await?;
-        tracing::info!(topic = %name, "lifted the default retention of a topic that is chosen for dead letters");
-        Ok(())
-    }
+    let mut view = ops::TopicLink::default();
+    view.topic = topic.name.to_string();
+    view.owner = owner.map(|owner| owner.name.to_string()).unwrap_or_default();
+    view.moves_with_owner = link.tie == Tie::Derived
+        && owner.is_some_and(|owner| topics.owners_of(topic.id).all(|(other, _)| other.id == owner.id));
+    view.set_role(match link.role {
+        Role::DeadLetters => ops::TopicRole::DeadLetters,
+        Role::Journal => ops::TopicRole::Journal,
+        Role::Replays => ops::TopicRole::Replays,
+        Role::Replies => ops::TopicRole::Replies,
+        Role::Shadow => ops::TopicRole::Shadow,
+    });
+    view
 }

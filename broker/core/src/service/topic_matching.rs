@@ -54,13 +54,21 @@ impl Matcher {
             return Vec::new();
         }
 
-        catalog.topics().iter().filter(|topic| self.selects(topic) && !catalog.hides_from_patterns(topic)).collect()
+        catalog.topics().iter().filter(|topic| self.selects(topic) && !self.leaves_out(catalog, topic)).collect()
     }
 
     /// The names of the topics that [`Self::find`] leaves out only because they are hidden from patterns.
     pub(super) fn find_hidden(&self, catalog: &Catalog) -> Vec<String> {
-        let hidden = catalog.topics().iter().filter(|topic| self.selects(topic) && catalog.hides_from_patterns(topic));
+        let hidden = catalog.topics().iter().filter(|topic| self.selects(topic) && self.leaves_out(catalog, topic));
         hidden.map(|topic| topic.name.to_string()).collect()
+    }
+
+    /// A shadow's target is there to be read, so only the readers of its source do without it.
+    fn leaves_out(&self, catalog: &Catalog, topic: &Topic) -> bool {
+        let is_read = |source: &Topic| {
+            self.selection.is_named(source.name.as_str()) || (self.selects(source) && !catalog.hides_from_patterns(source))
+        };
+        catalog.hides_from_patterns(topic) || catalog.repeats_records(topic, is_read)
     }
 
     fn selects(&self, topic: &Topic) -> bool {

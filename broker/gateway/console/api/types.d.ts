@@ -41,6 +41,12 @@ export interface FlowTopic {
   held_back_partitions: number;
   held_back_ms: number;
   full_quota?: string | null;
+  owners?: TopicOwner[];
+}
+
+export interface TopicOwner {
+  topic: string | null;
+  role: "dead_letters" | "journal" | "replays" | "replies" | "shadow";
 }
 
 export interface FlowProducer {
@@ -146,6 +152,7 @@ export interface Topic {
   remote?: { local_retention_ms: Int | null; local_retention_bytes: Int | null; upload_within_ms: Int };
   backup_within_ms?: number;
   restoring?: boolean;
+  owners?: TopicOwner[];
 }
 
 export interface Renamed {

@@ -184,7 +184,8 @@ async fn get_topic(
     } else {
         None
     };
-    Ok(Json(TopicDetails { topic: Topic { usage, ..described.into() }, storage: (&remote).into() }))
+    let owners = Links::of(&admin, &described.name).await?.owners(&described.name);
+    Ok(Json(TopicDetails { topic: Topic { usage, owners, ..described.into() }, storage: (&remote).into() }))
 }
 
 /// A setting that is absent stays as it is. The topic's configs have more settings.

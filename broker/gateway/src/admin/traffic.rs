@@ -74,5 +74,11 @@ async fn get_flow(
     request.flow = true;
     request.topic = selection.topic.unwrap_or_default();
     request.group = selection.group.unwrap_or_default();
-    Ok(Json(Flow::new(&caller.client().monitoring().traffic(request).await?, limit as usize)))
+    let mut flow = Flow::new(&caller.client().monitoring().traffic(request).await?, limit as usize);
+
+    let links = Links::all(&caller.client().admin()).await?;
+    for topic in &mut flow.topics {
+        topic.owners = links.owners(&topic.name);
+    }
+    Ok(Json(flow))
 }

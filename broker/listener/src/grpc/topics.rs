@@ -12,7 +12,7 @@ use busbar_macros::grpc_service;
 use busbar_proto::{
     Refusal, TopicName, TopicSelection,
     ops::{
-        AddCompanionTopicRequest, AddCompanionTopicResponse, AlterTopicConfigsRequest, AnnounceDiscardRequest,
+        LinkTopicRequest, LinkTopicResponse, ListTopicLinksRequest, ListTopicLinksResponse, AddCompanionTopicRequest, AddCompanionTopicResponse, AlterTopicConfigsRequest, AnnounceDiscardRequest,
         AnnounceDiscardResponse, CheckTopicChangeRequest, CheckTopicChangeResponse, CreateTopicRequest,
         CreateTopicWithDefaultsRequest, DescribeTopicConfigsRequest, ExcludeFromPatternsRequest,
         ExcludeFromPatternsResponse, GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest,
@@ -135,7 +135,20 @@ impl Topics for TopicsService {
         Ok(Response::new(response))
     }
 
-    /// Records that a topic's dead letters or journal are in another topic, so that backups and restores include both.
+    async fn link_topic(&self, request: Request<LinkTopicRequest>) -> Result<Response<LinkTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.relations.link(&context, &request).await?))
+    }
+
+    async fn list_topic_links(
+        &self,
+        request: Request<ListTopicLinksRequest>,
+    ) -> Result<Response<ListTopicLinksResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
+        let (context, request) = convert::split(request);
+        read.respond(self.broker.relations.links(&context, &request.topic).await)
+    }
+
     async fn add_companion_topic(
         &self,
         request: Request<AddCompanionTopicRequest>,

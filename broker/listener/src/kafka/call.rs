@@ -1,6 +1,6 @@
 //! What a handler of a Kafka API knows about its request.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use busbar_broker::service::{Broker, RequestContext, transactions::ConnectionHistory};
 use busbar_machine::catalog::Access;
@@ -19,6 +19,8 @@ pub(super) struct Call {
     pub(super) client_id: String,
     /// Whether the connection has had a Produce, Fetch or ShareFetch request.
     pub(super) carries_records: bool,
+    /// Whether the client has named librdkafka, or a binding of it, as its software.
+    pub(super) is_librdkafka: AtomicBool,
     /// What the connection has done in transactions.
     pub(super) transactions: Mutex<ConnectionHistory>,
     /// Whether the connection's lookups of a group's coordinator wait for an election.

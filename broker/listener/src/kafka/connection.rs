@@ -170,6 +170,7 @@ impl Server {
             version: 0,
             client_id: String::new(),
             carries_records: false,
+            is_librdkafka: false.into(),
             transactions,
             election_wait: ElectionWait::default(),
         };

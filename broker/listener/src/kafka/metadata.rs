@@ -1,6 +1,6 @@
 //! Metadata: the nodes, and the leaders of topics. It also creates topics on first use.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::{BTreeSet, HashSet}, time::Duration};
 
 use busbar_broker::{
     cluster::read_barrier::ReadWait,
@@ -12,9 +12,9 @@ use busbar_broker::{
 };
 use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
 use busbar_machine::catalog::{Access, NewTopic, RESERVED_NAMES};
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, derived::ReplayTopic, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, v1};
 
-use super::{Call, authorized, topic_configs, topics};
+use super::{Call, authorized, topic_configs, topic_list, topics};
 
 /// The most topics that one request creates. A client asks again for the others.
 const CREATIONS_MAX: usize = 32;
@@ -50,11 +50,12 @@ fn may_be_administrative(call: &Call, request: &MetadataRequest) -> bool {
 /// The response by the catalog as this node has it now.
 pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> MetadataResponse {
     let handler = &call.broker.metadata;
+    let mut internal = BTreeSet::new();
     let described: Vec<Described> = match request.topics {
         None => {
-            // Classic consumers match their patterns against this list, and a replay topic is for one group alone.
-            let listed = handler.visible_topics(&call.context).into_iter();
-            listed.filter(|topic| ReplayTopic::of(&topic.name).is_none()).map(Ok).collect()
+            let mut listed = handler.visible_topics(&call.context);
+            internal = topic_list::conceal(call, &mut listed);
+            listed.into_iter().map(Ok).collect()
         }
         Some(wanted) => {
             let may_create = request.allow_auto_topic_creation && call.broker.config().kafka.auto_create_topics;
@@ -76,6 +77,9 @@ pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> Met
         ..Default::default()
     };
 
+    for topic in &mut response.topics {
+        topic.is_internal = internal.contains(&TopicId::from_bytes(topic.topic_id.0));
+    }
     if request.include_topic_authorized_operations {
         for topic in response.topics.iter_mut().filter(|topic| topic.error_code.is_ok()) {
             topic.topic_authorized_operations = authorized::on_topic(call, topic.name.as_deref().unwrap_or_default());

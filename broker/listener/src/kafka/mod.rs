@@ -44,6 +44,7 @@ mod sasl;
 mod share;
 mod socket;
 mod throttle_time;
+mod topic_list;
 mod topics;
 mod transactions;
 

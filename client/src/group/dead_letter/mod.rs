@@ -13,6 +13,7 @@ use busbar_delivery::{
 };
 use busbar_proto::{
     Reason, TopicId, TopicSelection,
+    ops::TopicRole,
     derived::{DerivedTopic, origin_of_dead_letters},
     policy::PolicyRef,
 };
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 use super::partition::{AssignedPartition, reader::BufferedRecord};
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
-    companion_topic,
+    topic_link,
     concurrent::{COSTLY_CALLS_AT_ONCE, try_all},
     consumer::ConsumedRecord,
     dead_letter_topic,
@@ -108,7 +109,7 @@ impl DlqProducers {
             && wanted.names().len() == 0
         {
             let producer = build_producer(cluster, name).await?;
-            companion_topic::exclude_from_patterns(cluster, name).await;
+            topic_link::link(cluster, None, TopicRole::DeadLetters, name).await;
             dlq.producers.lock().insert(ANY_SOURCE.to_owned(), producer);
         }
         Ok(dlq)
@@ -147,7 +148,7 @@ impl DlqProducers {
         }
 
         let producer = if let Some(shared) = self.chosen_producer() {
-            companion_topic::register(cluster, source, &name).await;
+            topic_link::link(cluster, Some(source), TopicRole::DeadLetters, &name).await;
             shared
         } else {
             open_producer(cluster, source, &name, &self.policy).await?
@@ -274,7 +275,7 @@ async fn open_producer(
     if *policy != DeadLetterPolicy::Default {
         let producer = build().await?;
         // Tell the cluster that a restore of `source` from a bucket needs this topic too.
-        companion_topic::register(cluster, source, name).await;
+        topic_link::link(cluster, Some(source), TopicRole::DeadLetters, name).await;
         return Ok(producer);
     }
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 use busbar_delivery::ranges::Ranges;
-use busbar_proto::{
+use busbar_proto::{ops::TopicRole, 
     Offset, Reason, Refusal,
     derived::{DerivedTopic, ReplayProducer, ReplayTopic},
 };
@@ -39,7 +39,7 @@ use super::{
 use crate::{
     TopicLineage,
     admin::Cleanup,
-    companion_topic,
+    topic_link,
     data_loss::LossWarning,
     error::ClientError,
     patterns::{
@@ -205,7 +205,7 @@ impl<'a> Replay<'a> {
         let mut grace = UnknownTopicGrace::new(cluster);
         let journal = open_journal(dead, &name, &mut grace).await?;
         // Backups and restores must include the journal, or replayed dead letters would be pending again.
-        companion_topic::register(cluster, &dead.topic, &name).await;
+        topic_link::link(cluster, Some(&dead.topic), TopicRole::Journal, &name).await;
 
         // After this call no older replay can write to the journal.
         let last = journal.resume_point(0).await.map_err(|error| fenced_or(error, &dead.topic))?;

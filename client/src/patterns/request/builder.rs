@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{GroupName, NamePattern, limits};
+use busbar_proto::{ops::TopicRole, GroupName, NamePattern, limits};
 use futures::{FutureExt as _, future::BoxFuture};
 
 use super::{
@@ -18,7 +18,7 @@ use crate::{
         Cluster, connect,
         deferred::{self, Start},
     },
-    companion_topic,
+    topic_link,
     consumer::{Consumer, ConsumerBuilder, OnLoss, StartAt},
     error::{ClientError, SendError},
     group::{DeadLetterPolicy, GroupBuilder},
@@ -173,7 +173,7 @@ impl RequesterBuilder {
                     let partitions = reply_topic::partitions(&cluster, &name).await?;
                     // Under ACLs a requester needs no right to publish replies, so this is left to the responder.
                     if access::profile(&cluster).await.is_ok_and(|profile| !profile.enforced) {
-                        companion_topic::exclude_from_patterns(&cluster, &name).await;
+                        topic_link::link(&cluster, Some(&topic), TopicRole::Replies, &name).await;
                     }
                     (name, partitions)
                 }

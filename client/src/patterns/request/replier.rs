@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use busbar_proto::{NamePattern, TopicName, limits};
+use busbar_proto::{ops::TopicRole, NamePattern, TopicName, limits};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    companion_topic,
+    topic_link,
     consumer::ConsumedRecord,
     error::{ClientError, DeliveryError, SendError},
     group::SettleError,
@@ -337,7 +337,7 @@ impl Replier {
 async fn open_producer(cluster: &Arc<Cluster>, topic: &str) -> Result<Producer, ClientError> {
     // `addressed` keeps the cluster's policies from diverting a reply to a topic that the requester does not read.
     let producer = ProducerBuilder::new(cluster.clone(), topic.to_owned()).addressed().build().await?;
-    companion_topic::exclude_from_patterns(cluster, topic).await;
+    topic_link::link(cluster, None, TopicRole::Replies, topic).await;
     Ok(producer)
 }
 

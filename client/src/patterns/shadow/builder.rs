@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{Reason, TopicId, limits, policy::Percent};
+use busbar_proto::{ops::TopicRole, Reason, TopicId, limits, policy::Percent};
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use twox_hash::XxHash64;
 
@@ -22,7 +22,7 @@ use crate::{
     Compression, TopicLineage,
     admin::{Admin, Cleanup},
     cluster::Cluster,
-    companion_topic,
+    topic_link,
     consumer::{ConsumerBuilder, OnLoss, StartAt},
     error::ClientError,
     patterns::{
@@ -126,7 +126,11 @@ impl ShadowBuilder {
         Box::pin(async move {
             self.prepare_topics().await?;
             // Makes backups and restores of the target include the journal.
-            companion_topic::register(&self.cluster, &self.target, &self.journal()).await;
+            topic_link::link(&self.cluster, Some(&self.target), TopicRole::Journal, &self.journal()).await;
+            // A copy of a topic is meant to take the place of its source, so it is no shadow.
+            if self.scope.is_none() {
+                topic_link::link(&self.cluster, Some(&self.source), TopicRole::Shadow, &self.target).await;
+            }
 
             let mut grace = UnknownTopicGrace::new(&self.cluster);
             loop {

@@ -2,9 +2,10 @@
 
 use busbar_proto::{
     Reason, Refusal, TopicSelection,
+    derived::origin_of_dead_letters,
     ops::{
-        AddCompanionTopicRequest, AddCompanionTopicResponse, AnnounceDiscardRequest, AnnounceDiscardResponse,
-        CreateTopicWithDefaultsRequest, ExcludeFromPatternsRequest, ExcludeFromPatternsResponse,
+        LinkTopicRequest, LinkTopicResponse, ListTopicLinksRequest, ListTopicLinksResponse, TopicLink, TopicRole, AnnounceDiscardRequest, AnnounceDiscardResponse,
+        CreateTopicWithDefaultsRequest, 
         GetPartitionCountsRequest, GetPartitionCountsResponse, ListPartitionSetsRequest, ListPartitionSetsResponse,
         ListTopicAncestorsRequest, ListTopicAncestorsResponse, PartitionSet, TopicConfigChange, TrimTopicRequest,
         TrimTopicResponse, TrimmedPartition, WatchTopicsRequest, WatchTopicsResponse, topics_server::Topics,
@@ -89,20 +90,34 @@ impl Topics for Service {
         Ok(Response::new(AnnounceDiscardResponse::default()))
     }
 
-    /// The fake has no backups.
-    async fn add_companion_topic(
-        &self,
-        _: Request<AddCompanionTopicRequest>,
-    ) -> Result<Response<AddCompanionTopicResponse>, Status> {
-        Ok(Response::new(AddCompanionTopicResponse::default()))
+    /// The fake has no backups, and no shadow's target is hidden from its patterns.
+    async fn link_topic(&self, request: Request<LinkTopicRequest>) -> Result<Response<LinkTopicResponse>, Status> {
+        let request = request.into_inner();
+        let mut response = LinkTopicResponse::default();
+        response.still_matches =
+            request.role() != TopicRole::Shadow && !self.shared.edit(|state| state.exclude_if_empty(&request.topic));
+        Ok(Response::new(response))
     }
 
-    async fn exclude_from_patterns(
+    /// The fake knows only the owners of default dead-letter topics.
+    async fn list_topic_links(
         &self,
-        request: Request<ExcludeFromPatternsRequest>,
-    ) -> Result<Response<ExcludeFromPatternsResponse>, Status> {
-        let mut response = ExcludeFromPatternsResponse::default();
-        response.still_matches = !self.shared.edit(|state| state.exclude_if_empty(&request.get_ref().topic));
+        request: Request<ListTopicLinksRequest>,
+    ) -> Result<Response<ListTopicLinksResponse>, Status> {
+        let wanted = request.into_inner().topic;
+        let state = self.shared.state.lock();
+        let mut response = ListTopicLinksResponse::default();
+        for name in state.topics.keys() {
+            let Some(owner) = origin_of_dead_letters(name) else { continue };
+            let mut link = TopicLink::default();
+            link.topic.clone_from(name);
+            link.moves_with_owner = state.topics.contains_key(owner);
+            link.owner = if link.moves_with_owner { owner.to_owned() } else { String::new() };
+            link.set_role(TopicRole::DeadLetters);
+            if wanted.is_empty() || wanted == link.topic || wanted == link.owner {
+                response.links.push(link);
+            }
+        }
         Ok(Response::new(response))
     }
 

@@ -198,6 +198,8 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Admin/DeleteTopic", "manage u", v1::DeleteTopicRequest { name: "u".into() };
         "Topics/CreateTopicWithDefaults", "manage v", CreateTopicWithDefaultsRequest { create: Some(create) };
         "Topics/AlterTopicConfigs", "manage v", AlterTopicConfigsRequest { name: "v".into() };
+        "Topics/LinkTopic", "publish v, subscribe t", LinkTopicRequest { topic: "v".into(), owner: "t".into(), role: 1 };
+        "Topics/ListTopicLinks", "", ListTopicLinksRequest {};
         "Topics/AddCompanionTopic", "publish v, subscribe t",
             AddCompanionTopicRequest { topic: "t".into(), companion: "v".into() };
         "Topics/ExcludeFromPatterns", "publish v", ExcludeFromPatternsRequest { topic: "v".into() };

@@ -1,12 +1,12 @@
 //! Who may write the journal of a dead-letter topic, and so replay or discard its dead letters.
 //!
 //! That takes a right on the original topic, whichever rule covers the journal. A chosen name does not say whose dead
-//! letters a topic has, but the catalog does: groups and queues record it as a companion of each topic that they read.
+//! letters a topic has, but the catalog does: groups and queues link it to each topic that they read.
 //!
 //! A node does not read the journal's entries, so a right on one of several original topics is enough here. The client
 //! checks the original topic of each dead letter.
 
-use busbar_machine::catalog::{Access, Catalog, Companions};
+use busbar_machine::catalog::{Access, Catalog};
 use busbar_proto::{TopicName, derived::origin_of_journal};
 
 use crate::cluster::LocalNode;
@@ -31,7 +31,6 @@ pub(super) fn lacks_right(node: &LocalNode, access: Access<'_>, has: impl Fn(Acc
 fn originals_of(catalog: &Catalog, dead_letters: &str) -> Vec<TopicName> {
     let topics = catalog.topics();
     let Some(topic) = topics.by_name(dead_letters) else { return Vec::new() };
-    let by_default = Companions::default_owner(dead_letters).and_then(|name| topics.by_name(name));
-    let recorded = topics.companions().owners(&topic.name).filter_map(|id| topics.by_id(id));
-    recorded.chain(by_default).map(|original| original.name.clone()).collect()
+    let owners = topics.owners_of(topic.id).filter(|(_, link)| link.role.is_part_of_owner());
+    owners.map(|(original, _)| original.name.clone()).collect()
 }

@@ -19,10 +19,10 @@ pub(super) mod survey;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use busbar_machine::catalog::{ConfigChange, DerivedTopic, MATCH_PATTERNS, Topic, TopicConfig};
+use busbar_machine::catalog::{ConfigChange, Role, Topic, TopicConfig};
 use busbar_macros::boxed;
 use busbar_peer::{SurveyQuestion, SurveyRecordsRequest};
-use busbar_proto::{ErrorCode, NodeId, Offset, PartitionId, Refusal, derived, ops};
+use busbar_proto::{ErrorCode, NodeId, Offset, PartitionId, Refusal, ops};
 
 use self::{
     effects::{ALL_DELETED, FEWER_REPLICAS, MOVED_KEYS, REORDERED_KEYS},
@@ -295,8 +295,8 @@ impl LossGuard {
     /// What the deletion of records loses if the topic is a replay journal.
     #[boxed]
     pub(super) async fn of_journal(&self, name: &str) -> Option<Loss> {
-        let origin = derived::origin_of_journal(name)?;
-        let letters = self.node.catalog.read(|catalog| catalog.topics().by_name(origin).cloned())?;
+        let letters = self.node.catalog.read(|catalog| catalog.topics().journaled_by(name).cloned())?;
+        let origin = &letters.name;
         if !self.holds_dead_letters(&letters) || self.stored(&letters).await.is_nothing() {
             return None;
         }
@@ -314,12 +314,12 @@ impl LossGuard {
         victims
     }
 
-    /// A topic that a member has chosen for its dead letters is known only by being hidden from patterns.
+    /// A queue links its choice only when it runs, so its settings count too.
     fn holds_dead_letters(&self, topic: &Topic) -> bool {
-        let name = topic.name.as_str();
-        matches!(DerivedTopic::of(name), Some(DerivedTopic::DeadLetters { .. }))
-            || topic.properties.get(MATCH_PATTERNS).is_some_and(|value| value == "false")
-            || self.node.catalog.read(|catalog| is_chosen_for_dead_letters(catalog.entity_configs(), name))
+        self.node.catalog.read(|catalog| {
+            catalog.topics().ownership().has_role(topic.id, Role::DeadLetters)
+                || is_chosen_for_dead_letters(catalog.entity_configs(), topic.name.as_str())
+        })
     }
 
     /// All records of the topic, as the leaders report them.

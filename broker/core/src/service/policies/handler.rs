@@ -155,13 +155,21 @@ impl PolicyHandler {
             (name.clone(), change.map(Changes::of_policy).unwrap_or_default())
         };
         let audited: Vec<_> = names.iter().map(changes_of).collect();
+        // A shadow's target must be linked while it is empty, and only if the change will be accepted.
+        if let Some(mut expected) = command.as_ref().ok().and_then(|command| self.dry_run(command.clone()).ok()) {
+            Box::pin(super::shadows::link_targets(&self.node, &mut expected)).await;
+        }
+
         let submit = async { self.submit(command?).await };
         let outcome = self.authorizer.audit().record_each_with_changes(context, verb, audited, submit).await?;
 
         // The response shows the stored documents, which this node has only once it has applied the change.
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.policies().revision() >= outcome.revision).await;
         let changes = self.node.catalog.read(|catalog| describe(catalog.policies(), &outcome));
-        Ok(self.with_warnings(changes))
+        let mut changes = self.with_warnings(changes);
+        // This covers a node that was behind for the dry run, and gives the warnings.
+        Box::pin(super::shadows::link_targets(&self.node, &mut changes)).await;
+        Ok(changes)
     }
 
     async fn with_fault_starts(

@@ -5,6 +5,7 @@
 //! | [`document`] | reads and validates YAML and JSON; the JSON Schema |
 //! | `handler` | apply, rollback, delete, list and history |
 //! | `fault_starts` | when the fault of a new version starts |
+//! | `shadows` | keeps a shadow's copies from the readers of its sources |
 //! | `warnings` | likely mistakes in a valid policy |
 //! | `watch` | one client's stream of policies |
 //! | `visibility` | what a caller may see of a policy |
@@ -19,6 +20,7 @@ mod fault_starts;
 pub mod faults;
 pub(crate) mod handler;
 pub mod kafka_clients;
+mod shadows;
 pub mod unsplit;
 mod visibility;
 pub(crate) mod warnings;

@@ -10,18 +10,16 @@
 
 use std::collections::BTreeMap;
 
-use busbar_machine::catalog::{Access, Command, Entity, EntityChange, Operation, Topic, TopicKind};
+use busbar_machine::catalog::{Access, Command, Entity, EntityChange, Operation, Role};
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, derived::DerivedTopic};
 
 use super::{SettingChanges, Shared, leader::Leader};
 use crate::{
-    cluster::LocalNode,
     queue::settings::{Actor, DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings},
     service::{
         authorization::Authorizer,
         derived_topics,
-        pattern_exclusion::{Exclusion, exclude_if_empty},
-        relations::Links,
+        linking::{self, Choice, find},
     },
 };
 
@@ -147,14 +145,8 @@ pub(super) async fn prepare(
         name,
     };
 
-    back_up(&leader.shared, source, &target.name, chooser).await?;
-    exclude_from_patterns(&leader.shared, &target.name, chooser).await?;
+    link(&leader.shared, source, &target.name, chooser).await?;
     Ok(target)
-}
-
-fn find(node: &LocalNode, name: &str) -> Option<Topic> {
-    node.catalog
-        .read(|catalog| catalog.topics().by_name(name).filter(|topic| topic.kind == TopicKind::Records).cloned())
 }
 
 async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
@@ -173,8 +165,8 @@ async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Records the chosen topic as a companion in the background, because that topic may hold earlier dead letters. Also
-/// excludes the topic from patterns, so that the first dead letter need not wait for that.
+/// Links the chosen topic in the background, because that topic may hold earlier dead letters, and so that the first
+/// dead letter need not wait for the link.
 pub(super) fn back_up_earlier_letters(leader: &Leader, settings: &PartitionSettings) {
     let Some(chosen) = &settings.dead_letters else { return };
     let (target, Some(chooser)) = choose(leader, chosen) else { return };
@@ -183,62 +175,49 @@ pub(super) fn back_up_earlier_letters(leader: &Leader, settings: &PartitionSetti
     let source = leader.topic.clone();
     let chooser = chooser.clone();
     leader.shared.node.tasks.spawn("record a dead-letter topic", async move {
-        if let Err(refusal) = back_up(&shared, source.as_str(), &target, Some(&chooser)).await {
-            tracing::warn!(%refusal, "a restore of {source} may lack the dead letters in {target}");
-        }
-        if let Err(refusal) = exclude_from_patterns(&shared, &target, Some(&chooser)).await {
-            tracing::debug!(%refusal, "{target} is not excluded from patterns yet");
+        if let Err(refusal) = link(&shared, source.as_str(), &target, Some(&chooser)).await {
+            tracing::debug!(%refusal, "{target} is not linked to {source} yet");
         }
     });
 }
 
-/// Fails if the dead letters should wait, because the first of them ends the chance to exclude `target`.
-async fn exclude_from_patterns(shared: &Shared, target: &str, chooser: Option<&Actor>) -> Result<(), Refusal> {
-    let access = Access::OnTopic(Operation::AlterConfigs, target);
-    let may_alter = chooser.is_some_and(|it| shared.authorizer.require_principal(it.requester(), access).is_ok());
-    let cause = match exclude_if_empty(&shared.node, target, may_alter).await {
-        Ok(Exclusion::Made | Exclusion::Needless) => return Ok(()),
-        Ok(Exclusion::HasRecords) => "it had records before it was chosen".to_owned(),
-        Ok(Exclusion::NotAllowed) => "the user who chose it may not alter it".to_owned(),
-        Err(refusal) if refusal.reason == Reason::NoLeader => return Err(refusal),
-        Err(refusal) => refusal.message,
-    };
-
-    if shared.local_letters_log.note(shared.node.clock.now()).is_some() {
-        tracing::warn!(
-            cause,
-            "patterns match the dead-letter topic {target}: run `busbar topic config {target} --set \
-             busbar.match.patterns=false`, or set it to true"
-        );
-    }
-    Ok(())
-}
-
-/// Records `target` as a companion of `source`, with the rights of `chooser`. A *companion* is backed up and restored
-/// with its source.
-async fn back_up(shared: &Shared, source: &str, target: &str, chooser: Option<&Actor>) -> Result<(), Refusal> {
+/// Links `target` to `source`, with the rights of `chooser`. Fails if the dead letters should wait: a backup is at
+/// stake, or the first of them would end the chance to keep `target` out of patterns.
+async fn link(shared: &Shared, source: &str, target: &str, chooser: Option<&Actor>) -> Result<(), Refusal> {
     let node = &shared.node;
     let may_warn = || shared.local_letters_log.note(node.clock.now()).is_some();
-    let links = Links::new(node, source, target, |access| {
+    let may_alter = |name: &str| {
+        let access = Access::OnTopic(Operation::AlterConfigs, name);
         chooser.is_some_and(|chooser| shared.authorizer.require_principal(chooser.requester(), access).is_ok())
-    });
+    };
 
-    if let Err(refusal) = links.store(node).await {
-        // Dead letters wait only if a backup is at stake, and never for a full table, which would stall the queue.
-        let is_remote = find(node, source).is_some_and(|topic| topic.config.remote.is_enabled);
-        if is_remote && refusal.reason != Reason::LimitReached {
-            return Err(refusal);
+    let choice = Choice { topic: target, owners: &[source], role: Role::DeadLetters, may_alter: &may_alter };
+    let linked = match linking::link(node, &choice).await {
+        Ok(linked) => linked,
+        Err(refusal) => {
+            // Dead letters never wait for a full table, which would stall the queue.
+            let is_remote = find(node, source).is_some_and(|topic| topic.config.remote.is_enabled);
+            if refusal.reason == Reason::NoLeader || (is_remote && refusal.reason != Reason::LimitReached) {
+                return Err(refusal);
+            }
+            if may_warn() {
+                tracing::warn!(%refusal, "patterns may match {target}, and a restore of {source} may lack it");
+            }
+            return Ok(());
         }
+    };
 
-        if may_warn() {
-            tracing::warn!(%refusal, "a restore of {source} may lack the dead letters in {target}");
-        }
-    }
-
-    if let Some(topic) = links.without_backup(node).first()
+    if let Some(topic) = linked.without_backup.first()
         && may_warn()
     {
         tracing::warn!("a restore of {source} would lack the topic {topic}: run `busbar topic set {topic} --backup`");
+    }
+    if linked.still_matches && may_warn() {
+        tracing::warn!(
+            "patterns match the dead-letter topic {target}, because it had records before it was chosen, or the user \
+             who chose it may not alter it: run `busbar topic config {target} --set busbar.match.patterns=false`, or \
+             set it to true"
+        );
     }
     Ok(())
 }

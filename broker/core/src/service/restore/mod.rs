@@ -224,7 +224,7 @@ impl RestoreHandler {
         let starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
         let copies: Vec<_> = topics.iter().map(|topic| (topic.report.name.as_str(), topic.local_bytes)).collect();
         node.catalog.storage_quotas.check_copies(&target, &copies)?;
-        let relations = Relations::plan(&source, &mut report);
+        let relations = Relations::plan(&source, target.feature_level(), &mut report);
 
         // Only a restore of all topics adds the source's settings, and only once. A second one would bring back users
         // and rules that were revoked here since.

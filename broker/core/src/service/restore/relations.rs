@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
-    ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, RelationCommand,
+    ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, FeatureLevel, Link, Linking, RelationCommand, Role, Tie,
 };
 use busbar_proto::{TopicId, TopicName, derived::ReplayTopic};
 
@@ -31,6 +31,8 @@ pub(super) fn companions_of<'a>(
     while let Some((id, name)) = pending.pop() {
         let mut names = vec![DerivedTopic::dead_letters_of(&name)];
         names.extend(catalog.topics().companions().of(id).map(|(companion, _)| companion.to_string()));
+        let owned = catalog.topics().ownership().owned_by(id).filter(|(_, link)| link.role.is_part_of_owner());
+        names.extend(owned.filter_map(|(owned, _)| name_of(catalog, owned)).map(TopicName::to_string));
         for by_owner in [&approved, &replay_topics] {
             names.extend(by_owner.get(name.as_str()).into_iter().flatten().map(|&companion| companion.to_owned()));
         }
@@ -50,6 +52,12 @@ pub(super) fn companions_of<'a>(
         }
     }
     found
+}
+
+/// The name of a topic that exists or can be restored.
+fn name_of(catalog: &Catalog, id: TopicId) -> Option<&TopicName> {
+    let deleted = || Some(&catalog.deleted_topics().restorable().get(&id)?.description.name);
+    catalog.topics().by_id(id).map(|topic| &topic.name).or_else(deleted)
 }
 
 /// The replay topics by origin, also those that were deleted, unless with their group.
@@ -102,17 +110,27 @@ pub(super) fn report_local_companions(source: &Source, report: &mut Report) {
 pub(super) struct Relations(BTreeMap<String, TopicRelations>);
 
 struct TopicRelations {
+    /// The topic's id in the source.
+    source_id: TopicId,
+    /// The chosen links at either end of which the topic is, with the owned topic. A name makes its own link again.
+    links: Vec<(TopicId, Link)>,
+    /// What a backup from below feature level 15 has in place of links. Apply migrates these entries.
     companions: Vec<(TopicName, CompanionUpload)>,
     ancestors: Vec<Ancestor>,
 }
 
 impl Relations {
-    pub(super) fn plan(source: &Source, report: &mut Report) -> Self {
+    pub(super) fn plan(source: &Source, level: FeatureLevel, report: &mut Report) -> Self {
         let mut planned = Self::default();
         for topic in &source.topics {
             let name = topic.description.name.to_string();
             let companions = source.catalog.topics().companions().of(topic.id);
-            let companions = companions.map(|(companion, upload)| (companion.clone(), upload)).collect();
+            let mut companions: Vec<_> = companions.map(|(companion, upload)| (companion.clone(), upload)).collect();
+            let mut links = chosen_links(&source.catalog, topic.id);
+            if level < FeatureLevel::V15 {
+                let owned = links.drain(..).filter(|(_, link)| link.owner == Some(topic.id));
+                companions.extend(owned.filter_map(|(id, link)| as_companion(&source.catalog, id, link)));
+            }
 
             let mut ancestors: Vec<_> = source.catalog.ancestors(topic.id).cloned().collect();
             if ancestors.len() >= ANCESTORS_MAX {
@@ -122,7 +140,7 @@ impl Relations {
                      that were replayed under that id are pending again"
                 ));
             }
-            planned.0.insert(name, TopicRelations { companions, ancestors });
+            planned.0.insert(name, TopicRelations { source_id: topic.id, links, companions, ancestors });
         }
         planned
     }
@@ -133,7 +151,7 @@ impl Relations {
     /// adds the source topic itself as generation 0. An ancestor's ends are the offsets below which it has the same
     /// records as the topic.
     pub(super) fn commands(&self, topics: &[PlannedTopic]) -> Vec<Command> {
-        let mut commands = Vec::new();
+        let mut commands = self.link_commands(topics);
         for planned in topics {
             let Some(relations) = self.0.get(&planned.report.name) else { continue };
             let topic = planned.id;
@@ -152,4 +170,50 @@ impl Relations {
         }
         commands.into_iter().map(Command::Relation).collect()
     }
+
+    /// A topic that is not restored keeps its id: after an undelete it is still there, and otherwise gets no link.
+    fn link_commands(&self, topics: &[PlannedTopic]) -> Vec<RelationCommand> {
+        let restored = topics.iter().filter_map(|planned| Some((self.0.get(&planned.report.name)?, planned.id)));
+        let restored: Vec<(&TopicRelations, TopicId)> = restored.collect();
+        let new_ids: BTreeMap<TopicId, TopicId> = restored.iter().map(|(it, id)| (it.source_id, *id)).collect();
+        let new_id = |id: TopicId| new_ids.get(&id).copied().unwrap_or(id);
+
+        let mut rows = BTreeSet::new();
+        for &(owned, link) in restored.iter().flat_map(|(relations, _)| &relations.links) {
+            rows.insert((new_id(owned), Link { owner: link.owner.map(new_id), ..link }));
+            // Without its owner, a topic still keeps its role.
+            if link.owner.is_some_and(|owner| !new_ids.contains_key(&owner)) {
+                rows.insert((new_id(owned), Link { owner: None, ..link }));
+            }
+        }
+
+        let command = |(topic, link): (TopicId, Link)| {
+            RelationCommand::Link(Linking {
+                topic,
+                owners: Vec::from_iter(link.owner),
+                role: link.role,
+                tie: link.tie.min(Tie::Dedicated),
+                // A restore gives each topic the replicas that it had, so a link adds none.
+                unreachable: Vec::new(),
+                node_replicas_max: 0,
+            })
+        };
+        rows.into_iter().map(command).collect()
+    }
+}
+
+/// A link as a cluster below feature level 15 stores it.
+fn as_companion(source: &Catalog, owned: TopicId, link: Link) -> Option<(TopicName, CompanionUpload)> {
+    let name = name_of(source, owned).filter(|_| link.role.is_part_of_owner())?;
+    Some((name.clone(), if link.tie == Tie::Unapproved { CompanionUpload::Manual } else { CompanionUpload::Automatic }))
+}
+
+fn chosen_links(source: &Catalog, id: TopicId) -> Vec<(TopicId, Link)> {
+    if source.feature_level() < FeatureLevel::V15 {
+        return Vec::new();
+    }
+    let table = source.topics().ownership();
+    let all = table.links_of(id).iter().map(|link| (id, *link)).chain(table.owned_by(id));
+    // The journal of a chosen dead-letter topic has a derived name, but only a choice links it.
+    all.filter(|(_, link)| link.tie != Tie::Derived || link.role == Role::Journal).collect()
 }

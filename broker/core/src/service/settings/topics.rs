@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, MATCH_PATTERNS, NewTopic, Operation,
+    Access, Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, MATCH_PATTERNS, NewTopic, Operation,
     ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits};
@@ -218,7 +218,10 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpe
         let subject = format!("topic {name}");
         let existing = plan.catalog.topics().by_name(name).filter(|topic| topic.kind == TopicKind::Records).cloned();
         let planned = match existing {
-            Some(topic) => plan_change(plan, &subject, &topic, spec).await,
+            Some(topic) => {
+                let kept = heirs_with_own_replicas(&plan.catalog, wanted, &topic);
+                plan_change(plan, &subject, &topic, spec, kept).await
+            }
             None => plan_creation(plan, &subject, name, spec).await,
         };
         planned.map_err(within(&subject))?;
@@ -227,6 +230,16 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpe
     let listed = with_records(&plan.catalog).filter(|topic| is_wanted(&plan.catalog, wanted, topic.name.as_str()));
     plan.warnings.extend(listed.filter_map(|topic| replica_warning(&plan.catalog, topic)));
     Ok(())
+}
+
+/// The topics that would follow the replicas of `owner`, but whose number the file states.
+fn heirs_with_own_replicas(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpec>, owner: &Topic) -> Vec<TopicId> {
+    if catalog.feature_level() < FeatureLevel::V15 {
+        return Vec::new();
+    }
+    let is_stated = |topic: &&Topic| wanted.get(topic.name.as_str()).is_some_and(|spec| spec.replicas.is_some());
+    let heirs = catalog.topics().with_heirs(owner.id).into_iter().skip(1);
+    heirs.filter_map(|id| catalog.topics().by_id(id)).filter(is_stated).map(|topic| topic.id).collect()
 }
 
 /// Waits for late initial nodes, if the size of the cluster decides the replicas of one of the file's new topics.
@@ -320,7 +333,7 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
 }
 
 /// Plans the changes of an existing topic: first its configs, then its replicas, then more partitions.
-async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
+async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec, kept: Vec<TopicId>) -> Result<(), Refusal> {
     check_fixed(topic, spec)?;
     let current = plan.catalog.replicas_of(topic);
     let replicas = spec.replicas.unwrap_or(current);
@@ -343,7 +356,7 @@ async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &T
 
     // Even an unchanged number needs a step if the file states it, and only some partitions have it so far.
     if replicas != current || (spec.replicas.is_some() && can_finish_raise(&plan.catalog, topic)) {
-        plan_replicas(plan, subject, topic, replicas).await?;
+        plan_replicas(plan, subject, topic, replicas, kept).await?;
     }
     if let Some(partitions) = spec.partitions.filter(|count| *count > topic.partition_count()) {
         plan_growth(plan, subject, &changed, partitions).await?;
@@ -419,7 +432,7 @@ async fn plan_growth(plan: &mut Plan<'_>, subject: &str, topic: &Topic, partitio
     Ok(())
 }
 
-async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u32) -> Result<(), Refusal> {
+async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u32, kept: Vec<TopicId>) -> Result<(), Refusal> {
     let node = plan.broker.node();
     wait_for_racks(node).await;
     let Excluded { unreachable, full } = Excluded::of(node);
@@ -432,7 +445,7 @@ async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u3
         to,
         unreachable: [unreachable, full].concat(),
         node_replicas_max: node.config.limits.replicas_max,
-        kept: Vec::new(),
+        kept,
     };
 
     let spec = |replicas| TopicSpec { replicas: Some(replicas), ..TopicSpec::default() };

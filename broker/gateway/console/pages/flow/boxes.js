@@ -38,7 +38,7 @@ export function topicBox({ topic, origin, waiting }) {
     name,
     icon: isDeadLetters ? "letter" : "topic",
     note: `${origin?.role ?? plural(partitions, "partition")} · ${perSecond > 0 ? rate(perSecond) : "idle"}`,
-    href: href([waiting || (isDeadLetters && name.endsWith(".dlq")) ? "dead-letters" : "topics", name]),
+    href: href([waiting || holdsDeadLetters(topic) ? "dead-letters" : "topics", name]),
     class: origin ? "derived" : "topic",
   };
 

@@ -20,6 +20,11 @@ export function producerId({ principal, client, protocol }) {
   return JSON.stringify(["producer", principal, client, protocol]);
 }
 
+/** @param {FlowTopic} topic */
+export function holdsDeadLetters({ owners = [] }) {
+  return owners.some(({ role }) => role === "dead_letters");
+}
+
 /** @param {FlowGroup} group */
 export function groupId({ group }) {
   return JSON.stringify(["group", group]);
@@ -58,7 +63,9 @@ function findOrigins(flow) {
   /** @type {(Origin & { target: string | null })[]} */
   const links = [
     ...flow.groups.map(({ topic, dead_letter_topic: target }) => link(topic, target, "dead letters")),
-    ...flow.topics.map(({ name }) => link(name, `${name}.dlq`, "dead letters")),
+    ...flow.topics.flatMap(({ name, owners = [] }) =>
+      owners.flatMap(({ topic, role }) => (topic && role === "dead_letters" ? [link(topic, name, "dead letters")] : [])),
+    ),
     ...flow.producers.flatMap(({ topic, policies }) =>
       policies.flatMap(({ targets, sections }) => targets.map((target) => link(topic, target, targetRole(sections)))),
     ),

@@ -2,6 +2,7 @@
 
 import * as api from "../../api/calls.js";
 import { Poll } from "../../lib/poll.js";
+import { holdsDeadLetters } from "./graph.js";
 
 /**
  * @import { Flow } from "../../api/types.js"
@@ -18,18 +19,17 @@ const RECOUNT_AFTER_MS = 15_000;
 export function createCounter(signal) {
   /** @type {Poll<{ waiting: Map<string, Waiting>, sizes: string }> | undefined} */
   let poll;
-  let counted = { names: /** @type {string[]} */ ([]), sizes: "[]", at: -Infinity };
+  let counted = { sizes: "[]", at: -Infinity };
 
   return (flow) => {
-    const chosen = new Set(flow.groups.map((group) => group.dead_letter_topic));
-    const names = flow.topics.map(({ name }) => name).filter((name) => name.endsWith(".dlq") || chosen.has(name));
+    const names = flow.topics.filter(holdsDeadLetters).map(({ name }) => name);
     // A replay or a discard makes the topic's journal grow, whose name begins with the topic's.
     const related = flow.topics.filter((topic) => names.some((name) => topic.name.startsWith(name)));
     const sizes = JSON.stringify(related.map(({ name, size }) => `${name} ${size.local_bytes}`).sort());
 
     const isOutdated = sizes !== counted.sizes || poll?.error !== undefined;
     if (isOutdated && performance.now() - counted.at >= RECOUNT_AFTER_MS) {
-      counted = { names, sizes, at: performance.now() };
+      counted = { sizes, at: performance.now() };
       if (poll) void poll.refresh();
       else poll = new Poll(signal, Infinity, () => count(counted, signal));
     }
@@ -38,14 +38,14 @@ export function createCounter(signal) {
 }
 
 /**
- * @param {{ names: string[], sizes: string }} topics
+ * @param {{ sizes: string }} topics
  * @param {AbortSignal} signal
  */
-async function count({ names, sizes }, signal) {
+async function count({ sizes }, signal) {
   /** @type {Map<string, Waiting>} */
   const waiting = new Map();
-  // The list has only the topics with the usual name, and counts only their newest records.
-  const uncounted = names.filter((name) => !name.endsWith(".dlq"));
+  // The list counts only each topic's newest records.
+  const uncounted = [];
   for (const { topic, letters, replayed, discarded, unread } of await api.deadLetterTopics(signal)) {
     const left = letters - replayed - discarded;
     if (left > 0) waiting.set(topic, { letters: left, hasMore: unread > 0 });

@@ -1,7 +1,8 @@
 //! What feature levels 12 to 14 store in place of the [ownership table](super::Ownership): a topic's *companions*, which
 //! are its chosen dead-letter topics and journals, by name. Topics with a derived name have no entry.
 //!
-//! Apply needs this to replay a log. All other code reads the ownership table.
+//! Apply needs this to replay a log. So does a restore, of an older backup or of a topic that was deleted below level 15.
+//! All other code reads the ownership table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +55,7 @@ impl Companions {
     }
 
     /// The topics of which a topic is a recorded companion.
-    pub fn owners(&self, companion: &TopicName) -> impl Iterator<Item = TopicId> {
+    pub(super) fn owners(&self, companion: &TopicName) -> impl Iterator<Item = TopicId> {
         self.owners.get(companion).into_iter().flatten().copied()
     }
 
@@ -64,17 +65,12 @@ impl Companions {
     }
 
     /// Whether a topic is a recorded companion of any other.
-    pub fn contains(&self, name: &TopicName) -> bool {
+    pub(super) fn contains(&self, name: &TopicName) -> bool {
         self.owners.contains_key(name)
     }
 
-    /// Whether a principal that may alter a topic has made it a companion of any other.
-    pub fn contains_automatic(&self, name: &TopicName) -> bool {
-        self.automatic_owners(name).next().is_some()
-    }
-
     /// Whether recording this companion would change nothing. An automatic upload never becomes manual again.
-    pub fn has(&self, owner: TopicId, companion: &TopicName, upload: CompanionUpload) -> bool {
+    fn has(&self, owner: TopicId, companion: &TopicName, upload: CompanionUpload) -> bool {
         let recorded = self.by_owner.get(&owner).and_then(|companions| companions.get(companion));
         recorded.is_some_and(|recorded| *recorded >= upload)
     }
@@ -83,7 +79,7 @@ impl Companions {
     ///
     /// # Errors
     /// [`Reason::LimitReached`].
-    pub fn check_room(&self, owner: TopicId, companion: &TopicName) -> Result<(), Refusal> {
+    fn check_room(&self, owner: TopicId, companion: &TopicName) -> Result<(), Refusal> {
         let total: usize = self.by_owner.values().map(BTreeMap::len).sum();
         let has_room = self.of(owner).count() < PER_TOPIC_MAX && total < TOTAL_MAX;
         if has_room || self.has(owner, companion, CompanionUpload::Manual) {
@@ -136,10 +132,6 @@ impl Companions {
 
     pub(in crate::catalog) fn is_unused(&self) -> bool {
         self.by_owner.is_empty()
-    }
-
-    fn automatic_owners(&self, companion: &TopicName) -> impl Iterator<Item = TopicId> {
-        self.owners(companion).filter(|owner| self.has(*owner, companion, CompanionUpload::Automatic))
     }
 }
 

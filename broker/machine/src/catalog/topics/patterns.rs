@@ -33,6 +33,10 @@ impl Catalog {
     /// Whether a topic [holds only copies](Self::holds_only_copies), and a reader gets some of the originals too.
     /// `is_read` says whether the reader selects a topic.
     pub fn repeats_records(&self, topic: &Topic, is_read: impl Fn(&Topic) -> bool) -> bool {
+        if !self.holds_only_copies(topic) {
+            return false;
+        }
+
         // The original may be several steps away, as for the dead letters of a shadow's target.
         let mut seen = BTreeSet::new();
         let mut pending = vec![topic];
@@ -47,13 +51,26 @@ impl Catalog {
                 }
             }
         }
-        seen.into_iter().filter_map(|id| self.topics.by_id(id)).any(is_read)
+        seen.into_iter().filter_map(|id| self.topics.by_id(id)).chain(self.shadowed_into(topic)).any(is_read)
+    }
+
+    /// The topics that the policies in force copy to `target`. Those that are younger than the policy have no link.
+    fn shadowed_into(&self, target: &Topic) -> Vec<&Topic> {
+        let mut sources = Vec::new();
+        for active in self.policies.active().policies() {
+            if active.policy.shadow.as_ref().is_some_and(|shadow| shadow.topic == target.name.as_str()) {
+                sources.extend(self.topics.iter().filter(|topic| active.policy.shadows(topic.name.as_str())));
+            }
+        }
+        sources
     }
 
     fn links_of_copies(&self, topic: &Topic) -> impl Iterator<Item = &Link> + use<'_> {
         let links = self.topics.ownership().links_of(topic.id);
         let is_dedicated = links.iter().any(|link| link.tie >= Tie::Dedicated);
-        let holds_nothing_else = topic.matches_patterns().map_or(is_dedicated, |matches| !matches);
+        // Below this level, other nodes would offer the topic, and a client that asks each in turn would flap.
+        let holds_nothing_else = self.feature_level >= FeatureLevel::V15
+            && topic.matches_patterns().map_or(is_dedicated, |matches| !matches);
         let has_copies = |link: &Link| matches!(link.role, Role::DeadLetters | Role::Replays | Role::Shadow);
         links.iter().filter(move |link| holds_nothing_else && has_copies(link))
     }

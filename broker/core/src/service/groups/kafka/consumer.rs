@@ -147,7 +147,9 @@ async fn subscribe(led: &LedGroup<'_>, heartbeat: &mut Heartbeat) -> Result<(), 
         }
         Some(regex) => {
             let matching = groups.regexes.topics(&groups.node, regex).await?;
-            Some(matching.iter().filter(|it| is_visible(&groups.authorizer, context, it.as_str())).cloned().collect())
+            let visible = matching.iter().filter(|it| is_visible(&groups.authorizer, context, it.as_str()));
+            let visible: BTreeSet<_> = visible.cloned().collect();
+            Some(groups.node.catalog.read(|catalog| super::regex::without_copies(catalog, &visible)))
         }
     };
     Ok(())

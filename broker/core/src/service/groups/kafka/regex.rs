@@ -2,10 +2,10 @@
 //! expression and of all names, so it runs on a blocking thread, one expression at a time. A member's expression is
 //! matched again only when the topics have changed.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
 
-use busbar_machine::catalog::{Catalog, Topic, TopicKind};
-use busbar_proto::{Reason, Refusal, TopicName, derived::ReplayTopic};
+use busbar_machine::catalog::{Catalog, Role, Topic, TopicKind};
+use busbar_proto::{Reason, Refusal, TopicName};
 use parking_lot::Mutex;
 use regex_lite::{Regex, RegexBuilder};
 use tokio::sync::Semaphore;
@@ -84,8 +84,17 @@ impl RegexMatcher {
 
 /// The topics that an expression can match. A replay topic is for one group, and `orders.*` would match it by accident.
 fn topics(catalog: &Catalog) -> impl Iterator<Item = &Topic> {
-    let topics = catalog.topics().iter();
-    topics.filter(|topic| topic.kind == TopicKind::Records && ReplayTopic::of(topic.name.as_str()).is_none())
+    let table = catalog.topics().ownership();
+    catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records && !table.has_role(topic.id, Role::Replays))
+}
+
+/// Leaves out the dead letters and shadows of the other `matched` topics, so that a member gets each record once.
+pub(super) fn without_copies(catalog: &Catalog, matched: &BTreeSet<TopicName>) -> BTreeSet<TopicName> {
+    let is_copy = |name: &TopicName| {
+        let topic = catalog.topics().by_name(name.as_str());
+        topic.is_some_and(|topic| catalog.repeats_records(topic, |original| matched.contains(&original.name)))
+    };
+    matched.iter().filter(|name| !is_copy(name)).cloned().collect()
 }
 
 /// Changes when a topic is created or deleted, because their ids are random.

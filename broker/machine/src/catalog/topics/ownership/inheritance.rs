@@ -117,7 +117,7 @@ impl Topics {
     }
 
     /// `first`, and all that it owns directly or not, nearest first. A shadow's target follows nothing.
-    fn with_heirs(&self, first: TopicId) -> Vec<TopicId> {
+    pub fn with_heirs(&self, first: TopicId) -> Vec<TopicId> {
         let mut found = Vec::new();
         let mut seen = BTreeSet::from([first]);
         let mut pending = VecDeque::from([first]);

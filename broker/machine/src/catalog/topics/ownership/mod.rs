@@ -103,6 +103,12 @@ impl Topics {
         self.ownership().owned_by(owner).filter_map(|(id, link)| Some((self.by_id(id)?, link)))
     }
 
+    /// The dead-letter topic whose replays and discards the topic `name` records, if it is such a journal.
+    pub fn journaled_by(&self, name: &str) -> Option<&Topic> {
+        let journals = self.owners_of(self.by_name(name)?.id).filter(|(_, link)| link.role == Role::Journal);
+        journals.map(|(owner, _)| owner).find(|owner| self.ownership().has_role(owner.id, Role::DeadLetters))
+    }
+
     /// The topics that are renamed and deleted with `owner`: those with a derived name and no other existing owner, and
     /// theirs in turn. Each comes after its own owner.
     pub fn moving_with(&self, owner: TopicId) -> Vec<TopicId> {
