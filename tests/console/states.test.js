@@ -61,7 +61,7 @@ test("Flow says that it is counting before it says that no dead letter waits", a
   const page = await open("topics");
   await page.route("**/v1/flow?*", (route) => {
     const size = { partitions: 1, local_bytes: 0, replica_bytes: 0, remote_bytes: 0 };
-    const topics = [{ name: "calm.dlq", partitions: 1, leaderless: 0, size }];
+    const topics = [{ name: "calm.dlq", partitions: 1, leaderless: 0, size, owners: [{ role: "dead_letters" }] }];
     return route.fulfill({ json: { topics, producers: [], groups: [], omitted: 0, unreachable_nodes: [] } });
   });
   const counted = {};
@@ -80,7 +80,7 @@ test("Flow says that it is counting before it says that no dead letter waits", a
 test("Flow finds a waiting dead letter that is older than those that the list counts", async () => {
   const page = await open("topics");
   const size = { partitions: 1, local_bytes: 0, replica_bytes: 0, remote_bytes: 0 };
-  const topics = [{ name: "deep.dlq", partitions: 1, leaderless: 0, size }];
+  const topics = [{ name: "deep.dlq", partitions: 1, leaderless: 0, size, owners: [{ role: "dead_letters" }] }];
   const counts = { topic: "deep.dlq", letters: 5, replayed: 5, discarded: 0, unread: 1 };
   const respond = (pattern, json) => page.route(pattern, (route) => route.fulfill({ json }));
   await respond("**/v1/flow?*", { topics, producers: [], groups: [], omitted: 0, unreachable_nodes: [] });

@@ -220,9 +220,8 @@ async fn a_choice_hides_only_an_empty_topic_of_the_chooser_and_an_operator_can_u
     }
     assert_eq!(admin.matching_topics(["orders.*"]).await?, ["orders.eu"]);
 
-    let configs = admin.admin().topic_configs();
-    let described = configs.describe("orders.failed").await?;
-    ensure!(described.iter().any(|it| it.name == CONFIG && it.value == "false"), "{described:?}");
+    let links = admin.admin().topic_owners("orders.failed").await?;
+    assert_eq!(Vec::from_iter(links.iter().map(|link| link.owner.as_str())), ["jobs"]);
 
     let set = |value: &str| TopicChanges {
         configs: [(CONFIG.to_owned(), Some(value.to_owned()))].into(),
@@ -232,6 +231,25 @@ async fn a_choice_hides_only_an_empty_topic_of_the_chooser_and_an_operator_can_u
     admin.admin().alter_topic("orders.eu", set("false")).await?;
     choose("orders.failed").await?;
     assert_eq!(admin.matching_topics(["orders.*"]).await?, ["orders.failed"]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_pattern_matches_a_shadow_beside_its_source_and_the_command_names_the_owners() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, ONE_SHARD).await?;
+    let client = cluster.client().await?;
+    create_with(&client, "orders.eu", 1, "eu").await?;
+    client.admin().create_topic("orders.eu.shadow", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    let busbar = Busbar::new(cluster.servers());
+    busbar.text(&["shadow", "orders.eu", "orders.eu.shadow", "--until", "end"]).await?;
+
+    assert_eq!(client.matching_topics(["orders.*"]).await?, ["orders.eu"]);
+    assert_eq!(client.matching_topics(["orders.eu.*"]).await?, ["orders.eu.shadow"]);
+
+    let described = busbar.text(&["topic", "describe", "orders.eu"]).await?;
+    ensure!(described.contains("owns: orders.eu.shadow (shadow)"), "{described}");
+    let listed = busbar.text(&["topic", "list"]).await?;
+    ensure!(listed.contains("journal of orders.eu.shadow"), "{listed}");
     cluster.finish().await
 }
 

@@ -7,6 +7,7 @@ use busbar_client::{Cleanup, Durability, Reason, Retention, TopicChanges, TopicO
 use busbar_proto::limits::{LARGE_BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
 use busbar_proto::ops::CheckTopicChangeRequest;
 use busbar_views::{
+    ownership::Links,
     topics::{Deleted, Partition, Topic, TopicConfigs, TopicDetails},
     trim::{self, Trim, Trimmed},
     usage::UsageReports,
@@ -71,12 +72,16 @@ async fn list_topics(
     topics.retain(|topic| search.matches(&topic.name));
     let (topics, page) = page(&paging, topics, |topic| topic.name.clone())?;
 
-    let topics = if option.usage == Some(true) {
+    let mut topics: Vec<Topic> = if option.usage == Some(true) {
         let reports = UsageReports::gather(caller.client(), None).await?;
         topics.into_iter().map(|topic| reports.attach_to(topic)).collect()
     } else {
         topics.into_iter().map(Topic::from).collect()
     };
+    let links = Links::all(&caller.client().admin()).await?;
+    for topic in &mut topics {
+        topic.owners = links.owners(&topic.name);
+    }
     Ok(Json(TopicList { topics, page }))
 }
 

@@ -1,7 +1,7 @@
 //! The cluster's state and the flow of records. Both are cheap enough to poll each second.
 
 use busbar_client::{Reason, ops::GetTrafficRequest};
-use busbar_views::{cluster::Cluster, flow::Flow};
+use busbar_views::{cluster::Cluster, flow::Flow, ownership::Links};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::{router::OpenApiRouter, routes};

@@ -30,6 +30,7 @@ mod group_kafka;
 mod group_model;
 mod group_queue;
 mod group_rules;
+mod ownership;
 mod partition_codec;
 mod partition_conditions;
 mod partition_model;

@@ -15,6 +15,7 @@ mod listeners;
 mod logins;
 mod metadata;
 mod network;
+mod ownership;
 mod purge;
 mod queue_policies;
 mod queues;

@@ -39,7 +39,7 @@ policies:
 ";
 
 /// A node that accepts every section, and denies nothing.
-async fn single_node() -> Node {
+pub(super) async fn single_node() -> Node {
     single_node_with(|config| config.security.mode = Some(SecurityMode::Permissive)).await
 }
 

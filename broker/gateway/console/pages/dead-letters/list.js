@@ -33,8 +33,8 @@ export function deadLetterTopicsPage(_route, signal) {
   const poll = new Poll(signal, Infinity, () => api.deadLetterTopics(signal));
   const table = createTable({ label: "Dead-letter topics", key: (row) => row.topic, columns: COLUMNS });
   const advice = [
-    "When a group gives up on a record, it goes to a topic whose name ends in ",
-    h("code", ".dlq"),
+    "When a group gives up on a record, it goes to a dead-letter topic such as ",
+    h("code", "orders.dlq"),
     ". You can read and replay it here.",
   ];
   const view = () => [

@@ -3,6 +3,7 @@
 import { count, plural, rate } from "../../lib/format.js";
 import { href } from "../../lib/route.js";
 import { isHeldBack, producerName, producerNote } from "../traffic.js";
+import { holdsDeadLetters } from "./graph.js";
 
 /**
  * @import { FlowGroup, FlowProducer } from "../../api/types.js"

@@ -1,0 +1,401 @@
+//! Tests of the ownership table: its links, what follows from them, and the migration from feature level 14.
+
+use busbar_machine::catalog::{
+    Backup, Catalog, Command, CompanionUpload, ConfigChange, DerivedTopic,
+    FeatureLevel::{self, V14, V15},
+    Linking, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig, TopicKind,
+};
+use busbar_proto::{
+    TopicId,
+    derived::{name_before_suffix, origin_of_replies},
+    limits::BATCH_BYTES_DEFAULT,
+};
+
+use crate::catalog_placement::Cluster;
+
+/// The catalogs in the buckets of `tests/released/level-*.tar.xz`.
+const RELEASED: [&str; 3] = [
+    include_str!("golden/level_12_catalog.json"),
+    include_str!("golden/level_13_catalog.json"),
+    include_str!("golden/level_14_catalog.json"),
+];
+const HEADER_ROOM: u32 = 4 << 10;
+
+struct Site(Catalog);
+
+impl Site {
+    fn at(level: FeatureLevel) -> Self {
+        let mut site = Self(Cluster::new("-----").0);
+        site.rise_to(level);
+        site
+    }
+
+    /// Also checks that the command and the state survive their encodings.
+    #[track_caller]
+    fn apply(&mut self, command: Command) {
+        let _ = self.0.apply(Command::decode(&command.encode()).unwrap()).into_result().unwrap();
+        let decoded = Catalog::decode(&self.0.encode()).unwrap();
+        assert_eq!(decoded, self.0);
+        assert_eq!(decoded.topics().ownership(), self.0.topics().ownership());
+    }
+
+    fn rise_to(&mut self, level: FeatureLevel) {
+        self.apply(Command::RaiseFeatureLevel { level, nodes: self.0.nodes().ids().collect() });
+    }
+
+    fn topic(&self, name: &str) -> &Topic {
+        self.0.topics().by_name(name).unwrap()
+    }
+
+    fn create(&mut self, names: &[&str]) {
+        for name in names {
+            self.create_with(name, |_| {});
+        }
+    }
+
+    fn create_with(&mut self, name: &str, change: impl FnOnce(&mut TopicConfig)) {
+        let mut config = TopicConfig::default();
+        change(&mut config);
+        self.apply(Command::CreateTopic {
+            name: name.to_owned(),
+            id: TopicId::from_bytes(u128::from(self.0.version()).to_be_bytes()),
+            partitions: 1,
+            config,
+            unreachable: Vec::new(),
+            node_replicas_max: None,
+            properties: Default::default(),
+            assignments: Vec::new(),
+            raft_groups: None,
+        });
+    }
+
+    fn link(&mut self, owner: &str, role: Role, topic: &str, tie: Tie) {
+        let (topic, owners) = (self.topic(topic).id, vec![self.topic(owner).id]);
+        let wanted = Linking { topic, owners, role, tie, unreachable: Vec::new(), node_replicas_max: 100 };
+        self.apply(Command::Relation(RelationCommand::Link(wanted)));
+    }
+
+    fn reconfigure(&mut self, name: &str, properties: &[(&str, &str)], change: impl FnOnce(&mut TopicConfig)) {
+        let Topic { id, mut config, changes, .. } = self.topic(name).clone();
+        change(&mut config);
+        self.apply(Command::ReconfigureTopic(Reconfiguration {
+            name: name.to_owned(),
+            id,
+            number: self.0.version(),
+            after_changes: changes.count(),
+            config,
+            properties: properties.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        }));
+    }
+
+    fn limit_batches(&mut self, name: &str, bytes: u32) {
+        let change = ConfigChange { max_batch_bytes: Some(bytes), ..ConfigChange::default() };
+        self.apply(Command::AlterTopic { name: name.to_owned(), id: None, number: self.0.version(), change });
+    }
+
+    fn resize(&mut self, name: &str, to: u32, kept: &[&str]) {
+        let topic = self.topic(name);
+        self.apply(Command::ChangeReplicas(ReplicaChange {
+            name: name.to_owned(),
+            id: topic.id,
+            number: self.0.version(),
+            from: topic.config.replicas,
+            to,
+            unreachable: Vec::new(),
+            node_replicas_max: 100,
+            kept: kept.iter().map(|name| self.topic(name).id).collect(),
+        }));
+        for set in Vec::from_iter(self.0.placement().sets().filter(|set| set.moving_to.is_some()).cloned()) {
+            self.apply(Command::FinishMove { group: set.group, move_id: set.move_id, replicas: set.target().into() });
+        }
+    }
+
+    fn replicas<const N: usize>(&self, names: [&str; N]) -> [u32; N] {
+        names.map(|name| self.0.replicas_of(self.topic(name)))
+    }
+
+    fn batch_limits<const N: usize>(&self, names: [&str; N]) -> [u32; N] {
+        names.map(|name| self.topic(name).config.max_batch_bytes)
+    }
+
+    fn are_uploaded<const N: usize>(&self, names: [&str; N]) -> [bool; N] {
+        names.map(|name| self.topic(name).config.remote.is_enabled)
+    }
+
+    fn moving_with(&self, name: &str) -> Vec<&str> {
+        let topics = self.0.topics();
+        let moving = topics.moving_with(self.topic(name).id).into_iter();
+        let mut names: Vec<&str> = moving.map(|id| topics.by_id(id).unwrap().name.as_str()).collect();
+        names.sort_unstable();
+        names
+    }
+}
+
+fn backed_up(config: &mut TopicConfig) {
+    config.remote.start_backup(&Default::default());
+}
+
+fn opted_out(config: &mut TopicConfig) {
+    config.remote.is_enabled = false;
+    config.remote.backup = Backup::Off;
+}
+
+/// What the catalog decides about one topic.
+#[derive(Debug, PartialEq, Eq)]
+struct Decisions {
+    topic: String,
+    is_hidden: bool,
+    should_be_remote: bool,
+    lacks_backup: bool,
+    /// The existing topic from whose rights those on this topic follow.
+    rights_from: Option<TopicId>,
+    /// The topics on one of which a replay of this topic's records needs a right.
+    originals: Vec<TopicId>,
+}
+
+/// The owners of a topic as release 0.7.0 finds them, and whether they turn on its backup.
+fn released_owners<'a>(catalog: &'a Catalog, topic: &Topic) -> Vec<(&'a Topic, bool)> {
+    let topics = catalog.topics();
+    let derived = DerivedTopic::of(topic.name.as_str()).filter(|it| !matches!(it, DerivedTopic::Replies { .. }));
+    let mut owners = Vec::from_iter(derived.and_then(|it| Some((topics.by_name(it.origin())?, true))));
+    for owner in topics.iter() {
+        let recorded = topics.companions().of(owner.id).filter(|(name, _)| **name == topic.name);
+        owners.extend(recorded.map(|(_, upload)| (owner, upload == CompanionUpload::Automatic)));
+    }
+    owners
+}
+
+fn released_should_be_remote(catalog: &Catalog, topic: &Topic) -> bool {
+    let follows = |(owner, is_automatic): (&Topic, bool)| is_automatic && released_should_be_remote(catalog, owner);
+    let remote = &topic.config.remote;
+    remote.is_enabled || (remote.backup != Backup::Off && released_owners(catalog, topic).into_iter().any(follows))
+}
+
+fn released_opts_out(catalog: &Catalog, topic: &Topic) -> bool {
+    let name = topic.name.as_str();
+    let origin = DerivedTopic::of(name).map(DerivedTopic::origin).or_else(|| origin_of_replies(name));
+    let origin = origin.and_then(|origin| catalog.topics().by_name(origin));
+    let follows = origin.is_some_and(|origin| released_opts_out(catalog, origin));
+    let remote = &topic.config.remote;
+    topic.origin_opted_out || (!remote.is_enabled && (remote.backup == Backup::Off || follows))
+}
+
+fn sorted(ids: impl Iterator<Item = TopicId>) -> Vec<TopicId> {
+    std::collections::BTreeSet::from_iter(ids).into_iter().collect()
+}
+
+/// The rules of release 0.7.0, which read names, flags and companions.
+fn released_decisions(catalog: &Catalog) -> Vec<Decisions> {
+    let decide = |topic: &Topic| {
+        let name = topic.name.as_str();
+        let is_derived = name_before_suffix(name).is_some() && !topic.lacks_origin;
+        let should_be_remote = released_should_be_remote(catalog, topic);
+        Decisions {
+            topic: name.to_owned(),
+            is_hidden: topic.matches_patterns().map_or(is_derived, |matches| !matches),
+            should_be_remote,
+            lacks_backup: topic.kind == TopicKind::Records && !should_be_remote && !released_opts_out(catalog, topic),
+            rights_from: DerivedTopic::of(name).and_then(|it| Some(catalog.topics().by_name(it.origin())?.id)),
+            originals: sorted(released_owners(catalog, topic).into_iter().map(|(owner, _)| owner.id)),
+        }
+    };
+    catalog.topics().iter().map(decide).collect()
+}
+
+fn decisions(catalog: &Catalog) -> Vec<Decisions> {
+    let topics = catalog.topics();
+    let decide = |topic: &Topic| {
+        // `T.replies` and the journal of a chosen topic have derived names that give no right.
+        let gives_rights = DerivedTopic::of(topic.name.as_str()).is_some();
+        let derived_from = topics.owners_of(topic.id).find(|(_, link)| gives_rights && link.tie == Tie::Derived);
+        let originals = topics.owners_of(topic.id).filter(|(_, link)| link.role.is_part_of_owner());
+        Decisions {
+            topic: topic.name.to_string(),
+            is_hidden: catalog.hides_from_patterns(topic),
+            should_be_remote: topics.should_be_remote(topic),
+            lacks_backup: topics.lacks_backup(topic),
+            rights_from: derived_from.map(|(owner, _)| owner.id),
+            originals: sorted(originals.map(|(owner, _)| owner.id)),
+        }
+    };
+    topics.iter().map(decide).collect()
+}
+
+/// Compares the decisions before and after the rise to level 15, which must change no topic's settings.
+#[track_caller]
+fn check_migration(mut site: Site) {
+    let settings = |catalog: &Catalog| -> Vec<_> {
+        catalog.topics().iter().map(|topic| (topic.id, catalog.config_of(topic), topic.properties.clone())).collect()
+    };
+    let expected = released_decisions(&site.0);
+    let settings_before = settings(&site.0);
+    let closed_before = site.0.topics().closed_leftovers();
+    assert_eq!(decisions(&site.0), expected);
+    assert!(!String::from_utf8_lossy(&site.0.encode()).contains("ownership"));
+
+    site.rise_to(V15);
+    assert_eq!(decisions(&site.0), expected);
+    assert_eq!(settings(&site.0), settings_before);
+    assert_eq!(site.0.topics().closed_leftovers(), closed_before);
+    assert!(String::from_utf8_lossy(&site.0.encode()).contains(r#""ownership":{"#));
+}
+
+#[test]
+fn the_table_decides_as_the_last_release_on_the_released_catalogs() {
+    for json in RELEASED {
+        let mut site = Site(Catalog::decode(json.trim_end().as_bytes()).unwrap());
+        site.rise_to(V14);
+        check_migration(site);
+    }
+}
+
+#[test]
+fn the_table_decides_as_the_last_release_on_each_kind_of_name() {
+    let private = format!("orders.replies.{}", "0f".repeat(16));
+    let mut site = Site::at(V14);
+    site.create(&["early.dlq", "early.replies", "early", "lone.dlq", "orders.dlq.eu"]);
+    site.create_with("orders", backed_up);
+    site.create_with("secret", opted_out);
+    site.create_with("gone", opted_out);
+    site.create(&["orders.dlq", "orders.dlq.replays", "orders.for-group.g.replay", "orders.replies", private.as_str()]);
+    site.create(&["secret.dlq", "secret.dlq.replays", "secret.replies", "gone.dlq", "gone.replies", "failed", "theirs"]);
+    site.reconfigure("failed", &[("busbar.match.patterns", "false")], |_| {});
+    site.reconfigure("early.dlq", &[("busbar.match.patterns", "true")], |_| {});
+    for (owner, name, upload) in [
+        ("orders", "failed", CompanionUpload::Automatic),
+        ("early", "failed", CompanionUpload::Automatic),
+        ("orders", "theirs", CompanionUpload::Manual),
+        ("early", "orders.dlq", CompanionUpload::Manual),
+    ] {
+        let add = RelationCommand::AddCompanion { topic: site.topic(owner).id, companion: name.parse().unwrap(), upload };
+        site.apply(Command::Relation(add));
+    }
+    site.apply(Command::DeleteTopic { name: "gone".to_owned(), id: None });
+    check_migration(site);
+}
+
+#[test]
+fn only_a_derived_name_with_one_owner_moves_whichever_came_first() {
+    let family = ["t", "t.dlq", "t.dlq.replays", "t.for-group.g.replay"];
+    let mut reversed = family;
+    reversed.reverse();
+    for order in [family, reversed] {
+        let mut site = Site::at(V15);
+        site.create(&order);
+        site.create(&["failed", "failed.replays", "other", "t.eu"]);
+        site.link("t", Role::DeadLetters, "failed", Tie::Dedicated);
+        site.link("failed", Role::Journal, "failed.replays", Tie::Approved);
+        assert_eq!(site.moving_with("t"), family[1..]);
+        assert_eq!(site.moving_with("failed"), ["failed.replays"]);
+
+        site.link("other", Role::DeadLetters, "t.dlq", Tie::Unapproved);
+        assert_eq!(site.moving_with("t"), ["t.for-group.g.replay"]);
+    }
+}
+
+#[test]
+fn a_shared_topic_stays_linked_and_hidden_when_its_owner_is_renamed() {
+    let mut site = Site::at(V15);
+    site.create(&["t", "t.dlq", "other"]);
+    site.link("other", Role::DeadLetters, "t.dlq", Tie::Approved);
+    let id = site.topic("t").id;
+    site.apply(Command::RenameTopic(Rename { id, from: "t".to_owned(), to: "u".to_owned(), number: 1 }));
+
+    let letters = site.topic("t.dlq");
+    let owners = site.0.topics().owners_of(letters.id).map(|(owner, link)| (owner.name.as_str(), link.tie));
+    assert_eq!(Vec::from_iter(owners), [("u", Tie::Dedicated), ("other", Tie::Approved)]);
+    assert!(site.0.hides_from_patterns(letters));
+}
+
+#[test]
+fn the_batch_limit_follows_the_largest_owner_unless_it_is_stated() {
+    let mut site = Site::at(V15);
+    site.create(&["t.dlq", "failed", "theirs", "small"]);
+    site.create_with("t", |config| config.max_batch_bytes = 2 << 20);
+    site.create_with("t.for-group.g.replay", |config| config.max_batch_bytes = 2048);
+    site.link("t", Role::DeadLetters, "failed", Tie::Approved);
+    site.link("small", Role::DeadLetters, "failed", Tie::Approved);
+    site.link("t", Role::DeadLetters, "theirs", Tie::Unapproved);
+    let names = ["t.dlq", "failed", "theirs", "t.for-group.g.replay"];
+    let first = (2 << 20) + HEADER_ROOM;
+    assert_eq!(site.batch_limits(names), [first, first, BATCH_BYTES_DEFAULT, 2048]);
+
+    site.limit_batches("t.dlq", 3 << 20);
+    site.limit_batches("t", 4 << 20);
+    site.limit_batches("t", 1 << 20);
+    assert_eq!(site.batch_limits(names), [3 << 20, (4 << 20) + HEADER_ROOM, BATCH_BYTES_DEFAULT, 2048]);
+}
+
+#[test]
+fn replicas_follow_the_owners_and_only_a_dedicated_topic_loses_some() {
+    let mut site = Site::at(V15);
+    site.create(&["t.dlq", "t.dlq.replays", "mixed", "shared", "other", "trial"]);
+    site.create_with("t", |config| config.replicas = 4);
+    site.link("t", Role::DeadLetters, "mixed", Tie::Approved);
+    site.link("t", Role::DeadLetters, "shared", Tie::Dedicated);
+    site.link("other", Role::DeadLetters, "shared", Tie::Dedicated);
+    site.link("t", Role::Shadow, "trial", Tie::Dedicated);
+    let names = ["t.dlq", "t.dlq.replays", "mixed", "shared", "trial"];
+    assert_eq!(site.replicas(names), [4, 4, 4, 4, 3]);
+
+    site.resize("t", 1, &[]);
+    assert_eq!(site.replicas(names), [1, 1, 4, 3, 3]);
+
+    site.resize("t.dlq", 2, &[]);
+    site.resize("t", 5, &["mixed"]);
+    assert_eq!(site.replicas(names), [2, 2, 4, 5, 3]);
+}
+
+#[test]
+fn an_opt_out_ends_only_the_backups_that_hold_nothing_else() {
+    let names = ["t.dlq", "t.dlq.replays", "failed", "stated", "mixed", "shared"];
+    let mut site = Site::at(V15);
+    for name in ["t", "other"].into_iter().chain(names) {
+        site.create_with(name, backed_up);
+    }
+    for name in ["failed", "stated", "shared"] {
+        site.link("t", Role::DeadLetters, name, Tie::Dedicated);
+    }
+    site.link("t", Role::DeadLetters, "mixed", Tie::Approved);
+    site.link("other", Role::DeadLetters, "shared", Tie::Dedicated);
+    site.reconfigure("stated", &[("busbar.backup.enable", "true")], |_| {});
+
+    site.reconfigure("t", &[], opted_out);
+    assert_eq!(site.are_uploaded(names), [false, false, false, true, true, true]);
+    assert!(site.0.topics().iter().all(|topic| !site.0.topics().lacks_backup(topic)));
+    assert!(site.topic("t.dlq").config.remote.was_uploaded);
+
+    site.reconfigure("t", &[], backed_up);
+    assert!(site.0.topics().iter().all(|topic| site.0.topics().should_be_remote(topic)));
+}
+
+#[test]
+fn an_owner_that_is_created_later_hands_down_its_opt_out_and_no_retention() {
+    let mut site = Site::at(V15);
+    site.create_with("t.dlq", backed_up);
+    site.create_with("t", |config| {
+        opted_out(config);
+        config.retention_ms = Some(1000);
+    });
+    assert_eq!(site.are_uploaded(["t.dlq"]), [false]);
+    assert_eq!(site.topic("t.dlq").config.retention_ms, None);
+}
+
+#[test]
+fn a_shadow_gives_way_only_to_its_source() {
+    let mut site = Site::at(V15);
+    site.create(&["t", "trial", "trial.dlq", "used"]);
+    site.link("t", Role::Shadow, "trial", Tie::Dedicated);
+    site.link("t", Role::Shadow, "used", Tie::Approved);
+    let repeats = |site: &Site, name: &str, read: &str| {
+        site.0.repeats_records(site.topic(name), |topic| topic.name.as_str() == read)
+    };
+    assert!(!site.0.hides_from_patterns(site.topic("trial")));
+    assert!(repeats(&site, "trial", "t"));
+    assert!(repeats(&site, "trial.dlq", "t"));
+    assert!(!repeats(&site, "trial", "used"));
+    assert!(!repeats(&site, "used", "t"));
+
+    site.reconfigure("trial", &[("busbar.match.patterns", "true")], |_| {});
+    assert!(!repeats(&site, "trial", "t"));
+}
