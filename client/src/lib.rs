@@ -184,8 +184,8 @@ mod target;
 mod test_support;
 #[cfg(feature = "testing")]
 pub mod testing;
-pub mod transactional;
 pub mod topic_link;
+pub mod transactional;
 mod types;
 pub mod why;
 

@@ -7,10 +7,7 @@ use busbar_client::{
     Permission, ReplayReport, Staleness,
     internal::{self, LOOKUPS_AT_ONCE, LossWarning},
 };
-use busbar_proto::{
-    derived::ReplayTopic,
-    limits::GROUP_NAME_BYTES_MAX,
-};
+use busbar_proto::{derived::ReplayTopic, limits::GROUP_NAME_BYTES_MAX};
 use serde::Serialize;
 use utoipa::ToSchema;
 

@@ -62,7 +62,9 @@ impl<'a> Expansion<'a> {
         let Some((role, owner)) = Role::of_name(self.topic) else { return false };
         let Some(owner) = catalog.topics().by_name(owner) else { return false };
         let is_needed = match role {
-            Role::DeadLetters => !matches!(Role::of_name(owner.name.as_str()), Some((Role::DeadLetters | Role::Journal, _))),
+            Role::DeadLetters => {
+                !matches!(Role::of_name(owner.name.as_str()), Some((Role::DeadLetters | Role::Journal, _)))
+            }
             Role::Journal => true,
             Role::Replays | Role::Replies | Role::Shadow => false,
         };

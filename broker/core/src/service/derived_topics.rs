@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use busbar_delivery::dead_letter::batch_limit_for;
 use busbar_machine::catalog::{
-    Catalog, Command, Role, Tie, ConfigChange, Growth, Outcome, RelationCommand, Topic, TopicConfig,
+    Catalog, Command, ConfigChange, Growth, Outcome, RelationCommand, Role, Tie, Topic, TopicConfig,
 };
 use busbar_proto::{Reason, Refusal, TopicId};
 

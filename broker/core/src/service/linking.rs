@@ -119,10 +119,16 @@ async fn find_tie(node: &LocalNode, topic: &Topic, role: Role, may_alter: bool) 
         return Ok(Tie::Approved);
     }
 
-    let was_dedicated = node.catalog.read(|catalog| {
-        catalog.topics().ownership().links_of(topic.id).iter().any(|it| it.role == role && it.tie >= Tie::Dedicated)
+    let closest = node.catalog.read(|catalog| {
+        let links = catalog.topics().ownership().links_of(topic.id).iter();
+        links.filter(|link| link.role == role).map(|link| link.tie).max()
     });
-    Ok(if was_dedicated || !has_had_records(node, topic).await? { Tie::Dedicated } else { Tie::Approved })
+    match closest {
+        Some(Tie::Dedicated | Tie::Derived) => Ok(Tie::Dedicated),
+        // An operator has settled the matter, so a queue need not ask the leaders before each dead letter.
+        Some(Tie::Approved) if topic.matches_patterns().is_some() => Ok(Tie::Approved),
+        _ => Ok(if has_had_records(node, topic).await? { Tie::Approved } else { Tie::Dedicated }),
+    }
 }
 
 /// Stores the links that the catalog lacks, and waits until this node has them. Returns whether there were any.

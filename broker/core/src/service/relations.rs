@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::{Access, Ancestor, Catalog, DerivedTopic, Link, MATCH_PATTERNS, Operation, Role, Tie, Topic};
+use busbar_machine::catalog::{
+    Access, Ancestor, Catalog, DerivedTopic, Link, MATCH_PATTERNS, Operation, Role, Tie, Topic,
+};
 use busbar_macros::boxed;
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, ops};
 use bytes::Bytes;

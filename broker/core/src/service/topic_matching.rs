@@ -66,7 +66,8 @@ impl Matcher {
     /// A shadow's target is there to be read, so only the readers of its source do without it.
     fn leaves_out(&self, catalog: &Catalog, topic: &Topic) -> bool {
         let is_read = |source: &Topic| {
-            self.selection.is_named(source.name.as_str()) || (self.selects(source) && !catalog.hides_from_patterns(source))
+            self.selection.is_named(source.name.as_str())
+                || (self.selects(source) && !catalog.hides_from_patterns(source))
         };
         catalog.hides_from_patterns(topic) || catalog.repeats_records(topic, is_read)
     }

@@ -128,7 +128,8 @@ async fn api_versions(call: &Call, request: ApiVersionsRequest, _: &mut Login) -
     if call.version >= 3 && !(is_label(&request.client_software_name) && is_label(&request.client_software_version)) {
         return ApiVersionsResponse { error_code: ErrorCode::INVALID_REQUEST, ..Default::default() };
     }
-    let is_librdkafka = super::topic_list::is_librdkafka(&request.client_software_name, &request.client_software_version);
+    let is_librdkafka =
+        super::topic_list::is_librdkafka(&request.client_software_name, &request.client_software_version);
     call.is_librdkafka.store(is_librdkafka, std::sync::atomic::Ordering::Relaxed);
 
     let is_served = |api: &&ApiKey| [STATEFUL, BEFORE_LOGIN, AFTER_LOGIN].iter().any(|apis| apis.contains(api));

@@ -1,6 +1,9 @@
 //! Metadata: the nodes, and the leaders of topics. It also creates topics on first use.
 
-use std::{collections::{BTreeSet, HashSet}, time::Duration};
+use std::{
+    collections::{BTreeSet, HashSet},
+    time::Duration,
+};
 
 use busbar_broker::{
     cluster::read_barrier::ReadWait,

@@ -258,7 +258,15 @@ fn the_table_decides_as_the_last_release_on_each_kind_of_name() {
     site.create_with("secret", opted_out);
     site.create_with("gone", opted_out);
     site.create(&["orders.dlq", "orders.dlq.replays", "orders.for-group.g.replay", "orders.replies", private.as_str()]);
-    site.create(&["secret.dlq", "secret.dlq.replays", "secret.replies", "gone.dlq", "gone.replies", "failed", "theirs"]);
+    site.create(&[
+        "secret.dlq",
+        "secret.dlq.replays",
+        "secret.replies",
+        "gone.dlq",
+        "gone.replies",
+        "failed",
+        "theirs",
+    ]);
     site.reconfigure("failed", &[("busbar.match.patterns", "false")], |_| {});
     site.reconfigure("early.dlq", &[("busbar.match.patterns", "true")], |_| {});
     for (owner, name, upload) in [
@@ -267,7 +275,8 @@ fn the_table_decides_as_the_last_release_on_each_kind_of_name() {
         ("orders", "theirs", CompanionUpload::Manual),
         ("early", "orders.dlq", CompanionUpload::Manual),
     ] {
-        let add = RelationCommand::AddCompanion { topic: site.topic(owner).id, companion: name.parse().unwrap(), upload };
+        let add =
+            RelationCommand::AddCompanion { topic: site.topic(owner).id, companion: name.parse().unwrap(), upload };
         site.apply(Command::Relation(add));
     }
     site.apply(Command::DeleteTopic { name: "gone".to_owned(), id: None });

@@ -72,7 +72,8 @@ async fn each_kafka_client_is_spared_the_copies_in_the_way_that_it_understands()
     let used = broker.catalog().read(|catalog| catalog.topics().by_name("t.used").unwrap().id);
     publish(&[broker], used, b"its own").await;
 
-    let policies = "{name: a, topics: [t], shadow: {topic: t.trial}}\n---\n{name: b, topics: [u], shadow: {topic: t.used}}";
+    let policies =
+        "{name: a, topics: [t], shadow: {topic: t.trial}}\n---\n{name: b, topics: [u], shadow: {topic: t.used}}";
     let applied = broker.policies.apply(&CONTEXT, policies.as_bytes(), Default::default()).await.unwrap();
     let warnings: Vec<&String> = applied.changes.iter().flat_map(|change| &change.warnings).collect();
     assert_eq!(warnings.len(), 1, "{warnings:?}");

@@ -13,8 +13,8 @@ use busbar_delivery::{
 };
 use busbar_proto::{
     Reason, TopicId, TopicSelection,
-    ops::TopicRole,
     derived::{DerivedTopic, origin_of_dead_letters},
+    ops::TopicRole,
     policy::PolicyRef,
 };
 use futures::FutureExt as _;
@@ -23,13 +23,13 @@ use parking_lot::Mutex;
 use super::partition::{AssignedPartition, reader::BufferedRecord};
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
-    topic_link,
     concurrent::{COSTLY_CALLS_AT_ONCE, try_all},
     consumer::ConsumedRecord,
     dead_letter_topic,
     error::ClientError,
     producer::{Producer, ProducerBuilder},
     record::Record,
+    topic_link,
 };
 
 /// The key of the producer for a chosen dead-letter topic, if the member names no source topic.

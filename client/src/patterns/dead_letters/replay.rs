@@ -15,9 +15,10 @@ use std::{
 };
 
 use busbar_delivery::ranges::Ranges;
-use busbar_proto::{ops::TopicRole, 
+use busbar_proto::{
     Offset, Reason, Refusal,
     derived::{DerivedTopic, ReplayProducer, ReplayTopic},
+    ops::TopicRole,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -39,7 +40,6 @@ use super::{
 use crate::{
     TopicLineage,
     admin::Cleanup,
-    topic_link,
     data_loss::LossWarning,
     error::ClientError,
     patterns::{
@@ -49,6 +49,7 @@ use crate::{
         scan::{Span, bounds, id_of},
     },
     record::Record,
+    topic_link,
 };
 
 /// The limit on dead letters in one journal entry.

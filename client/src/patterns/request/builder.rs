@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{ops::TopicRole, GroupName, NamePattern, limits};
+use busbar_proto::{GroupName, NamePattern, limits, ops::TopicRole};
 use futures::{FutureExt as _, future::BoxFuture};
 
 use super::{
@@ -18,13 +18,13 @@ use crate::{
         Cluster, connect,
         deferred::{self, Start},
     },
-    topic_link,
     consumer::{Consumer, ConsumerBuilder, OnLoss, StartAt},
     error::{ClientError, SendError},
     group::{DeadLetterPolicy, GroupBuilder},
     patterns::access,
     producer::{Producer, ProducerBuilder},
     runtime::task::Kind,
+    topic_link,
 };
 
 /// The default limit on requests that wait for a reply.

@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use busbar_proto::{ops::TopicRole, NamePattern, TopicName, limits};
+use busbar_proto::{NamePattern, TopicName, limits, ops::TopicRole};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -25,13 +25,13 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    topic_link,
     consumer::ConsumedRecord,
     error::{ClientError, DeliveryError, SendError},
     group::SettleError,
     producer::{Delivery, Producer, ProducerBuilder},
     record::Record,
     runtime::task::{Kind, Tasks},
+    topic_link,
 };
 
 /// Replies to requests that any consumer has read. Cheap to clone; clones share their producers.

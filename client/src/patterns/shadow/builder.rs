@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{ops::TopicRole, Reason, TopicId, limits, policy::Percent};
+use busbar_proto::{Reason, TopicId, limits, ops::TopicRole, policy::Percent};
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use twox_hash::XxHash64;
 
@@ -22,7 +22,6 @@ use crate::{
     Compression, TopicLineage,
     admin::{Admin, Cleanup},
     cluster::Cluster,
-    topic_link,
     consumer::{ConsumerBuilder, OnLoss, StartAt},
     error::ClientError,
     patterns::{
@@ -32,6 +31,7 @@ use crate::{
         scan::{Scan, Span, bounds, id_of, stable_bounds},
     },
     producer::Role,
+    topic_link,
 };
 
 /// How long a follower waits out an outage.

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
-    ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, FeatureLevel, Link, Linking, RelationCommand, Role, Tie,
+    ANCESTORS_MAX, Ancestor, Catalog, Command, CompanionUpload, DerivedTopic, FeatureLevel, Link, Linking,
+    RelationCommand, Role, Tie,
 };
 use busbar_proto::{TopicId, TopicName, derived::ReplayTopic};
 

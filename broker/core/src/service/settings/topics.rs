@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, MATCH_PATTERNS, NewTopic, Operation,
-    ReplicaChange, Topic, TopicConfig, TopicKind,
+    Access, Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, MATCH_PATTERNS, NewTopic,
+    Operation, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits};
 
@@ -333,7 +333,13 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
 }
 
 /// Plans the changes of an existing topic: first its configs, then its replicas, then more partitions.
-async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec, kept: Vec<TopicId>) -> Result<(), Refusal> {
+async fn plan_change(
+    plan: &mut Plan<'_>,
+    subject: &str,
+    topic: &Topic,
+    spec: &TopicSpec,
+    kept: Vec<TopicId>,
+) -> Result<(), Refusal> {
     check_fixed(topic, spec)?;
     let current = plan.catalog.replicas_of(topic);
     let replicas = spec.replicas.unwrap_or(current);
@@ -432,7 +438,13 @@ async fn plan_growth(plan: &mut Plan<'_>, subject: &str, topic: &Topic, partitio
     Ok(())
 }
 
-async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u32, kept: Vec<TopicId>) -> Result<(), Refusal> {
+async fn plan_replicas(
+    plan: &mut Plan<'_>,
+    subject: &str,
+    topic: &Topic,
+    to: u32,
+    kept: Vec<TopicId>,
+) -> Result<(), Refusal> {
     let node = plan.broker.node();
     wait_for_racks(node).await;
     let Excluded { unreachable, full } = Excluded::of(node);

@@ -2,7 +2,11 @@
 //! expression and of all names, so it runs on a blocking thread, one expression at a time. A member's expression is
 //! matched again only when the topics have changed.
 
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Arc,
+};
 
 use busbar_machine::catalog::{Catalog, Role, Topic, TopicKind};
 use busbar_proto::{Reason, Refusal, TopicName};
@@ -20,7 +24,7 @@ const CACHED_EXPRESSIONS_MAX: usize = 1024;
 const CACHED_NAMES_MAX: usize = 100_000;
 
 /// The topics that matched, and the fingerprint of all topics at that time.
-type Matches = (u128, Arc<[TopicName]>);
+type Matches = (u64, Arc<[TopicName]>);
 
 /// Matches the expressions of all Kafka clients of a node.
 pub struct RegexMatcher {
@@ -85,7 +89,10 @@ impl RegexMatcher {
 /// The topics that an expression can match. A replay topic is for one group, and `orders.*` would match it by accident.
 fn topics(catalog: &Catalog) -> impl Iterator<Item = &Topic> {
     let table = catalog.topics().ownership();
-    catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records && !table.has_role(topic.id, Role::Replays))
+    catalog
+        .topics()
+        .iter()
+        .filter(move |topic| topic.kind == TopicKind::Records && !table.has_role(topic.id, Role::Replays))
 }
 
 /// Leaves out the dead letters and shadows of the other `matched` topics, so that a member gets each record once.
@@ -97,9 +104,11 @@ pub(super) fn without_copies(catalog: &Catalog, matched: &BTreeSet<TopicName>) -
     matched.iter().filter(|name| !is_copy(name)).cloned().collect()
 }
 
-/// Changes when a topic is created or deleted, because their ids are random.
-fn fingerprint(catalog: &Catalog) -> u128 {
-    topics(catalog).fold(0, |all, topic| all ^ u128::from_le_bytes(*topic.id.as_bytes()))
+/// Changes when a topic is created, deleted or renamed.
+fn fingerprint(catalog: &Catalog) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    topics(catalog).for_each(|topic| (topic.id.as_bytes(), topic.name.as_str()).hash(&mut hasher));
+    hasher.finish()
 }
 
 fn compile(text: &str) -> Result<Regex, String> {
