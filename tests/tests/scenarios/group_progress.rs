@@ -75,6 +75,7 @@ async fn progress_is_more_than_the_committed_offset() -> anyhow::Result<()> {
         Box::pin(a_file_of_plain_offsets_needs_consent(&node)),
         Box::pin(a_copied_schedule_is_delivered_once(&node)),
         Box::pin(no_copy_strands_a_dead_letter_or_a_replay(&node)),
+        Box::pin(dead_letters_in_a_chosen_topic_count_too(&node)),
     )?;
     cluster.finish().await
 }
@@ -190,5 +191,14 @@ async fn no_copy_strands_a_dead_letter_or_a_replay(node: &Node) -> anyhow::Resul
     assert_eq!(node.run("sub signups --group welcome --until end").await?.stdout, "alice\n");
     node.run(copy).await?;
     node.run("group reset greeter --to-group welcome").await?;
+    Ok(())
+}
+
+async fn dead_letters_in_a_chosen_topic_count_too(node: &Node) -> anyhow::Result<()> {
+    node.run("topic create bills --replicas 1").await?;
+    node.run("topic create rejects --replicas 1").await?;
+    node.run("pub bills one").await?;
+    node.run("sub bills --group payer --until end --max-deliveries 1 --dead-letter rejects --exec false").await?;
+    assert_guarded(&node.attempt("topic copy bills bills2 --group payer").await?, "1 dead letter in rejects");
     Ok(())
 }

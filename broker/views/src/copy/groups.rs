@@ -226,7 +226,7 @@ pub(super) async fn check_patterns(topics: &Topics<'_>, carried: &[GroupName]) -
     Ok(())
 }
 
-pub(super) fn if_visible<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+fn if_visible<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match result {
         Err(ClientError::Refused(refusal)) if refusal.denies_access() => Ok(None),
         Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(None),

@@ -2,14 +2,9 @@
 //!
 //! Both are in topics that belong to the source. A group that goes on in the target would never get them.
 
-use std::collections::BTreeSet;
+use busbar_client::ops::TopicRole;
 
-use busbar_client::Reason;
-
-use super::{
-    Topics,
-    groups::{CopiedGroup, if_visible},
-};
+use super::{Topics, groups::CopiedGroup};
 use crate::{
     dead_letters::DeadLetterTopic,
     text::{count, printable},
@@ -25,11 +20,23 @@ pub(super) async fn losses(topics: &Topics<'_>, groups: &[CopiedGroup]) -> anyho
             .push(format!("group {name} has waiting replays of {from}, which it would not get in {to}: run it first"));
     }
 
-    for topic in dead_letter_topics(topics, groups).await? {
-        let counted = DeadLetterTopic::count(&topics.source, topic, u64::MAX).await?;
-        for source in &counted.groups {
+    if groups.is_empty() {
+        return Ok(losses);
+    }
+    let mut links = topics.source.admin().topic_links_of(from).await?;
+    links.retain(|link| link.owner == from && link.role() == TopicRole::DeadLetters);
+    for link in links {
+        let counted = match DeadLetterTopic::count(&topics.source, link.topic.clone(), u64::MAX).await {
+            Ok(counted) => counted,
+            Err(error) => {
+                losses
+                    .push(format!("the groups may have dead letters in {}, which can't be read: {error}", link.topic));
+                continue;
+            }
+        };
+        for source in counted.groups.iter().filter(|source| source.topic == from && !source.topic_deleted) {
             let waiting = source.letters.saturating_sub(source.replayed + source.discarded);
-            if waiting > 0 && source.topic == from && groups.iter().any(|group| group.group == source.group) {
+            if waiting > 0 && groups.iter().any(|group| group.group == source.group) {
                 losses.push(format!(
                     "group {} has {} in {}, which a replay would not bring to {to}: replay or discard them first",
                     printable(&source.group),
@@ -40,21 +47,4 @@ pub(super) async fn losses(topics: &Topics<'_>, groups: &[CopiedGroup]) -> anyho
         }
     }
     Ok(losses)
-}
-
-/// The topics that may have the groups' dead letters from the source, among those that the caller may see.
-async fn dead_letter_topics(topics: &Topics<'_>, groups: &[CopiedGroup]) -> anyhow::Result<Vec<String>> {
-    let mut names = BTreeSet::new();
-    if !groups.is_empty() {
-        names.insert(busbar_proto::derived::DerivedTopic::dead_letters_of(topics.from));
-    }
-
-    let mut found = Vec::new();
-    for name in names {
-        match topics.source.admin().describe_topic(name.as_str()).await {
-            Err(error) if matches!(error.reason(), Some(Reason::UnknownTopic | Reason::InvalidArgument)) => {}
-            described => found.extend(if_visible(described)?.map(|_| name)),
-        }
-    }
-    Ok(found)
 }
