@@ -58,6 +58,12 @@ test("a topic is created, changed and deleted", async () => {
   await click(dialog, "Delete topic");
   await shows(page, "Deleted the topic made");
   assert.equal(await described(), undefined);
+
+  await click(page, "Show trash");
+  await rows(page, "Deleted topics").filter({ hasText: "made" }).getByRole("button", { name: "Undelete" }).click();
+  await click(dialog, "Undelete topic");
+  await shows(page, "Undeleted the topic made");
+  assert.equal((await described()).retention_ms, 3_600_000);
 });
 
 test("records are published, browsed and tailed, and stay text", async () => {

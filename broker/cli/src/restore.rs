@@ -8,7 +8,10 @@ use busbar_proto::{
     ops::{self, restored_topic::Status},
     time::exact_time_text,
 };
-use busbar_views::restore::{running_topics, wait};
+use busbar_views::{
+    restore::{running_topics, wait},
+    trash::DeletedTopic,
+};
 use serde::Serialize;
 
 use crate::{
@@ -29,7 +32,7 @@ pub(crate) struct Args {
     /// The source cluster's id, if the URL has several
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
-    /// The topics are deleted ones, by name or id; without a URL, this cluster's own
+    /// The topics are deleted ones, by name or id; without a URL, this cluster's own, from its trash or its bucket
     #[arg(long, requires = "topics")]
     deleted: bool,
     /// With --deleted: give the one topic this name, which its dead letters and replays follow
@@ -80,7 +83,7 @@ struct Report {
 #[derive(Serialize)]
 struct Topic {
     name: String,
-    /// `started`, `continued`, `already_restored`, or `empty` for a topic that had no backup.
+    /// `started`, `continued`, `already_restored`, `undeleted` from the trash, or `empty` for a topic that had no backup.
     status: &'static str,
     replicas: u32,
     reads_source: bool,
@@ -118,34 +121,26 @@ struct Skipped {
 }
 
 #[derive(Serialize)]
-struct Deleted {
-    name: String,
-    id: String,
-    deleted_by: Option<String>,
-    deleted_at_ms: i64,
-}
-
-#[derive(Serialize)]
 struct DeletedList {
-    topics: Vec<Deleted>,
+    topics: Vec<DeletedTopic>,
 }
 
 impl DeletedList {
     fn of(listed: Vec<ops::DeletedTopic>) -> Self {
-        let deleted = |it: ops::DeletedTopic| Deleted {
-            name: it.name,
-            id: it.id,
-            deleted_by: Some(it.deleted_by).filter(|principal| !principal.is_empty()),
-            deleted_at_ms: it.deleted_at_ms,
-        };
-        Self { topics: listed.into_iter().map(deleted).collect() }
+        Self { topics: listed.into_iter().map(DeletedTopic::from).collect() }
     }
 
     fn text(&self) -> String {
-        let mut table = Table::new(["topic", "id", "deleted", "by"]);
-        for Deleted { name, id, deleted_by, deleted_at_ms } in &self.topics {
-            let principal = printable(deleted_by.as_deref().unwrap_or("-"));
-            table.row([name.clone(), id.clone(), exact_time_text(*deleted_at_ms), principal]);
+        let mut table = Table::new(["topic", "id", "deleted", "by", "kept in", "until"]);
+        for topic in &self.topics {
+            table.row([
+                topic.name.clone(),
+                topic.id.clone(),
+                exact_time_text(topic.deleted_at_ms),
+                printable(topic.deleted_by.as_deref().unwrap_or("-")),
+                if topic.in_trash { "trash" } else { "bucket" }.to_owned(),
+                exact_time_text(topic.expires_at_ms),
+            ]);
         }
         table.to_string().trim_end().to_owned()
     }
@@ -216,6 +211,7 @@ impl Report {
                 Status::Continued => "continued",
                 Status::AlreadyRestored => "already_restored",
                 Status::Empty => "empty",
+                Status::Undeleted => "undeleted",
                 _ => "unknown",
             },
             replicas: it.replicas,
@@ -251,6 +247,12 @@ impl Report {
     }
 
     fn text(&self) -> String {
+        if !self.topics.is_empty() && self.topics.iter().all(|topic| topic.status == "undeleted") {
+            let undeleted = self.topics.iter().map(|topic| format!("undeleted {}", topic.name));
+            let warnings = self.warnings.iter().map(|warning| printable(&format!("warning: {warning}")));
+            return undeleted.chain(warnings).collect::<Vec<_>>().join("\n");
+        }
+
         let mut lines = vec![format!("source: {} (catalog: {})", self.source, age_text(self.catalog_age_ms))];
         if self.topics.iter().any(|topic| !topic.partitions.is_empty()) {
             lines.extend(self.partitions_table().to_string().lines().map(str::to_owned));

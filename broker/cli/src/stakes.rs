@@ -3,12 +3,14 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use busbar_client::{Admin, Client, ClientError, GroupProgress, Reason};
-use busbar_proto::{
-    derived::{self, DerivedTopic},
-    ops::ListClientsRequest,
-    v1::DescribeGroupResponse,
+use busbar_proto::{derived, ops::ListClientsRequest, v1::DescribeGroupResponse};
+use busbar_views::{
+    diagnostics::ConnectedClients,
+    groups::DeletedGroup,
+    ownership::{Links, Owned},
+    trim::Trimmed,
+    usage::UsageReports,
 };
-use busbar_views::{diagnostics::ConnectedClients, groups::DeletedGroup, trim::Trimmed, usage::UsageReports};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::output::count;
@@ -41,6 +43,7 @@ impl Stakes {
     pub(crate) async fn of_topics(client: &Client, names: &[String]) -> Result<Self, ClientError> {
         let admin = client.admin();
         let topics = admin.list_topics().await?;
+        let links = Links::all(&admin).await?;
         let reports = UsageReports::gather(client, None).await?;
         let mut stakes = Self::default();
         let readers = stakes.readers_of(&admin, names).await?;
@@ -62,9 +65,12 @@ impl Stakes {
             }
             stakes.note_unfinished(&readers, name);
 
-            let related = [DerivedTopic::dead_letters_of(name), derived::replies_of(name, None)];
-            let stays = |other: &&String| !names.contains(other) && topics.iter().any(|it| it.name == **other);
-            related.iter().filter(stays).for_each(|other| stakes.note(format!("the topic {other} stays")));
+            for Owned { topic, moves_with_owner, .. } in links.owned_by(name) {
+                if !names.contains(&topic) {
+                    let fate = if moves_with_owner { "goes with it" } else { "stays" };
+                    stakes.note(format!("the topic {topic} {fate}"));
+                }
+            }
         }
         Ok(stakes)
     }

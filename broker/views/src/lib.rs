@@ -41,6 +41,7 @@ pub mod time;
 pub mod tolerance;
 pub mod topics;
 pub mod transactions;
+pub mod trash;
 pub mod trim;
 pub mod usage;
 pub mod why;

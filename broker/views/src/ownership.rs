@@ -79,6 +79,13 @@ impl Links {
         self.0.values().flatten().filter(|link| link.owner == owner).map(owned).collect()
     }
 
+    /// Whether a topic is renamed and deleted with one of `owners`, directly or not.
+    pub fn moves_with_any(&self, topic: &str, owners: &[String]) -> bool {
+        // Such an owner has a shorter name, so the search ends.
+        let mut links = self.links_of(topic).filter(|link| link.moves_with_owner && link.owner.len() < topic.len());
+        links.any(|link| owners.contains(&link.owner) || self.moves_with_any(&link.owner, owners))
+    }
+
     pub fn holds_dead_letters(&self, topic: &str) -> bool {
         self.links_of(topic).any(|link| link.role() == ops::TopicRole::DeadLetters)
     }

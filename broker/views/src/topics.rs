@@ -243,12 +243,6 @@ impl Partition {
     }
 }
 
-/// The name of a topic that was deleted.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Deleted {
-    pub deleted: String,
-}
-
 /// A topic's id from the wire, as 32 hexadecimal digits.
 pub fn topic_id_text(bytes: &[u8]) -> String {
     TopicId::from_slice(bytes).map_or_else(|| "?".to_owned(), |id| id.to_string())

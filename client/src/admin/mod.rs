@@ -109,13 +109,32 @@ impl Admin {
             .ok_or_else(|| ClientError::Protocol("the topic was created, but the response lacks it".to_owned()))
     }
 
-    /// Deletes a topic and its records.
+    /// Deletes a topic, with its dead letters, replays and replies. They go into the trash, from which
+    /// [`Restores::undelete`] brings them back for a time.
     ///
     /// # Errors
     /// The topic does not exist.
     pub async fn delete_topic(&self, name: impl Into<String>) -> Result<(), ClientError> {
-        let request = v1::DeleteTopicRequest { name: name.into() };
-        self.cluster.change("delete the topic", &request).await.map(drop)
+        self.delete_topic_with(v1::DeleteTopicRequest { name: name.into(), purge: false }).await.map(drop)
+    }
+
+    /// Deletes a topic and frees its space at once, like [`Self::delete_topic`] and then [`Restores::purge_deleted`].
+    ///
+    /// # Errors
+    /// The topic does not exist.
+    pub async fn purge_topic(&self, name: impl Into<String>) -> Result<(), ClientError> {
+        self.delete_topic_with(v1::DeleteTopicRequest { name: name.into(), purge: true }).await.map(drop)
+    }
+
+    /// Deletes or purges a topic, and says what has become of it and of the topics that it owned.
+    ///
+    /// # Errors
+    /// The topic does not exist.
+    pub async fn delete_topic_with(
+        &self,
+        request: v1::DeleteTopicRequest,
+    ) -> Result<v1::DeleteTopicResponse, ClientError> {
+        self.cluster.change("delete the topic", &request).await
     }
 
     /// Changes the settings of a live topic: all or none. A shorter retention, or another cleanup, permanently removes

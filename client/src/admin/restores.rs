@@ -19,7 +19,7 @@ const UPLOAD_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Starts and lists restores; see [`Admin::restores`](crate::Admin::restores). Cheap to clone.
 ///
-/// The calls need the right to administer the cluster. But whoever has deleted a topic may list and undelete it.
+/// The calls need the right to administer the cluster. But whoever has deleted a topic may list, undelete and purge it.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -55,6 +55,34 @@ impl Restores {
         // A repeatable call would go to several nodes at once, and each would report only a part.
         let timeout = if request.verify { VERIFY_TIMEOUT } else { START_TIMEOUT };
         self.cluster.send(Call { what: "start the restore", repeat: Repeat::Unsent, timeout }, request).await
+    }
+
+    /// Undeletes the topic with this name or id, with the topics that were deleted with it. From the trash it comes
+    /// back at once, exactly as it was. If only the bucket still has it, this starts a restore as [`Self::start`] does.
+    ///
+    /// # Errors
+    /// No such topic can be undeleted, or several have the name; its name is taken; its storage quota has no room.
+    pub async fn undelete(
+        &self,
+        topic: &str,
+        new_name: Option<&str>,
+    ) -> Result<ops::StartRestoreResponse, ClientError> {
+        let mut request = ops::RestoreRequest::default();
+        request.deleted = true;
+        request.topics = vec![topic.to_owned()];
+        request.new_name = new_name.unwrap_or_default().to_owned();
+        self.start(&request).await
+    }
+
+    /// Removes the topic with this name or id from the trash, which frees its space on the nodes. Its dead letters are
+    /// set aside for the administrators, and a backup stays until the topic's time ends.
+    ///
+    /// # Errors
+    /// No such topic is in the trash, or several have the name.
+    pub async fn purge_deleted(&self, topic: &str) -> Result<ops::PurgeDeletedResponse, ClientError> {
+        let mut request = ops::PurgeDeletedRequest::default();
+        request.topic = topic.to_owned();
+        self.cluster.change("purge the deleted topic", &request).await
     }
 
     /// The name of an object that another history of this cluster has written to the bucket, if the cluster has found

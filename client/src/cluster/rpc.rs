@@ -135,6 +135,7 @@ rpcs! {
     }
     RestoresClient::new {
         list_restores(ops::ListRestoresRequest) -> ops::ListRestoresResponse;
+        purge_deleted(ops::PurgeDeletedRequest) -> ops::PurgeDeletedResponse;
         restore(ops::RestoreRequest) -> ops::StartRestoreResponse;
         take_over_bucket(ops::TakeOverBucketRequest) -> ops::TakeOverBucketResponse;
         upload_all(ops::UploadAllRequest) -> ops::UploadAllResponse;

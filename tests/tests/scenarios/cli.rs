@@ -87,7 +87,8 @@ async fn topics(busbar: &Busbar) -> anyhow::Result<()> {
     settings_change(busbar, created).await?;
     let passing = ["topic", "create", "passing", "--replicas", "1", "--durability", "replicated"];
     assert!(busbar.text(&passing).await?.contains("passing"));
-    assert_eq!(busbar.json(&["topic", "delete", "passing"]).await?, json!({ "deleted": "passing" }));
+    let deleted = json!({ "deleted": "passing", "in_trash_until_ms": null, "owned_topics": [], "set_aside": [] });
+    assert_eq!(busbar.json(&["topic", "delete", "--purge", "passing"]).await?, deleted);
     let again = busbar.ran(&create).await?;
     assert_eq!(again.code, Some(1));
     assert!(again.stderr.contains("TOPIC_EXISTS"), "{again:?}");

@@ -55,7 +55,7 @@ async fn hashes_are_erased_and_a_store_that_does_not_open_is_replaced() -> anyho
     assert_eq!(keys.version("erased").await?, None);
 
     wait_for_hash(&dir, "kept", true).await?;
-    client.admin().delete_topic(TOPIC).await?;
+    client.admin().purge_topic(TOPIC).await?;
     wait_for_hash(&dir, "kept", false).await?;
     cluster.finish().await
 }

@@ -135,7 +135,7 @@ A shard's leader exports these. `busbar_transactions_total` continues on the nex
 Every node exports the catalog's [tables](LIMITS.md#shared-tables) under the shard `catalog`, and a shard's leader
 exports that shard's tables. The shard `partitions` stands for the fullest partition that the node leads. When a table
 is over three quarters full, the node logs `a table is near its limit` with the partition's name.",
-        prefixes: &["table_", "expired_", "deleted_", "evicted_"],
+        prefixes: &["table_", "expired_", "deleted_", "evicted_", "trash_"],
     },
     Section {
         text: "Disk and repair",

@@ -150,7 +150,8 @@ async fn a_chosen_topic_loses_the_default_retention_and_follows_the_batch_limit(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_topic_does_not_inherit_the_dead_letters_of_a_deleted_one() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    // From level 15 they go into the trash with their topic.
+    let cluster = ProcessCluster::start_secure(1, &[("cluster.feature_level_max", "14")]).await?;
     let admin = cluster.client().await?;
     let owner = user(&cluster, "owner", &[Permission::Subscribe("*".into())]).await?;
     // The second generation leaves an empty dead-letter topic behind, which the third keeps.

@@ -120,7 +120,7 @@ async fn select_topics(busbar: &Busbar) -> anyhow::Result<()> {
     assert_eq!(unconfirmed.code, Some(2));
     ensure!(unconfirmed.stderr.contains("selected 2 topics:\n  a.eu\n  a.us\n"), "no list: {unconfirmed:?}");
     run(busbar, "topic delete a.* !a.keep --yes").await?.success()?;
-    assert_eq!(listed(busbar, "topic list a.*").await?, json!(["a.eu.dlq", "a.failed", "a.keep"]));
+    assert_eq!(listed(busbar, "topic list a.*").await?, json!(["a.failed", "a.keep"]));
 
     run(busbar, "topic delete a.* --dead-letters --yes").await?.success()?;
     assert_eq!(listed(busbar, "topic list a.*").await?, json!([]));

@@ -60,7 +60,7 @@ def rust_full_load(bench: Bench, work: Work) -> Used:
     # The CPU time is that of the whole run, and the rate that of the measured period.
     records = bench.nodes.total(work.topic, "high_watermark")
     # The replicas have many gigabytes.
-    bench.busbar("topic", "delete", work.topic)
+    bench.busbar("topic", "delete", "--purge", work.topic)
     machine.settle()
     return replace(used, records=records, seconds=records / report["publish"]["records_per_second"])
 

@@ -179,7 +179,7 @@ impl Target for Busbar {
     async fn discard(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + CHANGE_LIMIT;
         loop {
-            match self.client.admin().delete_topic(&self.topic).await {
+            match self.client.admin().purge_topic(&self.topic).await {
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(()),
                 Err(error) if error.is_retryable() && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 deleted => return deleted.with_context(|| format!("delete topic {}", self.topic)),

@@ -1,7 +1,8 @@
-//! `busbar topic create | set | config | list | describe | offsets | analyze | rename | copy | trim | delete`.
+//! `busbar topic create | set | config | list | describe | offsets | analyze | rename | copy | trim | delete | purge`.
 
 mod analyze;
 mod copy;
+mod delete;
 mod offsets;
 mod part;
 mod remote;
@@ -23,7 +24,7 @@ use busbar_client::{
 use busbar_proto::{TopicName, ops::CheckTopicChangeRequest, v1};
 use busbar_views::{
     ownership::{Links, Owned, Owner},
-    topics::{Deleted, Partition, Storage, Topic, TopicConfigs, TopicDetails, TopicSettings, topic_id_text},
+    topics::{Partition, Storage, Topic, TopicConfigs, TopicDetails, TopicSettings, topic_id_text},
     usage::Usage,
 };
 use clap::Subcommand;
@@ -90,8 +91,13 @@ enum Command {
     /// A trim also deletes records that groups and queues have not finished, and --dry-run names those groups. The
     /// command asks about them only on a terminal, so a script deletes them.
     Trim(trim::Args),
-    /// Delete topics and all their records; `restore --deleted` undeletes only a topic with a backup
-    Delete(DeleteArgs),
+    /// Move topics into the trash, with their dead letters, replays and replies; `restore --deleted` undoes that
+    Delete(delete::DeleteArgs),
+    /// Remove deleted topics from the trash, which frees their space
+    ///
+    /// A backup stays until the topic's time ends. Dead letters are set aside for the administrators, unless their
+    /// topic was named in a deletion.
+    Purge(delete::PurgeArgs),
 }
 
 #[derive(clap::Args)]
@@ -107,14 +113,6 @@ struct DescribeArgs {
     /// The topics: names, patterns such as 'orders.*', and exclusions such as '!orders.test'
     #[arg(required = true, value_name = "TOPIC", value_parser = Selector::of_topic)]
     topics: Vec<Selector>,
-    #[command(flatten)]
-    common: CommonArgs,
-}
-
-#[derive(clap::Args)]
-struct DeleteArgs {
-    #[command(flatten)]
-    targets: TargetArgs,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -318,7 +316,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Copy(args) => copy::run(args).await?,
         Command::Trim(args) => trim::run(args).await?,
         Command::Describe(args) => describe(args).await?,
-        Command::Delete(args) => delete(args).await?,
+        Command::Delete(args) => delete::delete(args).await?,
+        Command::Purge(args) => delete::purge(args).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -653,18 +652,4 @@ fn description_text(topic: &Description) -> String {
         text += &format!("\n\n{}", usage::summary(usage, topic.partitions.len()));
     }
     text
-}
-
-async fn delete(args: DeleteArgs) -> anyhow::Result<()> {
-    args.common.server.name_cluster();
-    let client = args.common.server.connect().await?;
-    let names = args.targets.confirmed_for_deletion(&client).await?;
-    let admin = client.admin();
-    Kind::Topic.for_each("delete", &names, |name| delete_one(&admin, args.common.output, name)).await
-}
-
-async fn delete_one(admin: &Admin, output: OutputArgs, name: &str) -> anyhow::Result<()> {
-    admin.delete_topic(name).await?;
-    output.print(&Deleted { deleted: name.to_owned() }, |topic| format!("deleted {}", topic.deleted))?;
-    Ok(())
 }

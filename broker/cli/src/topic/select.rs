@@ -35,20 +35,22 @@ pub(super) struct TargetArgs {
 impl TargetArgs {
     /// The topics to change, once the user has agreed to those that a pattern has matched.
     pub(super) async fn confirmed(&self, admin: &Admin, verb: &str) -> anyhow::Result<Vec<String>> {
-        self.confirm.confirm(Kind::Topic, verb, self.selected(admin).await?)
+        let is_deletion = false;
+        self.confirm.confirm(Kind::Topic, verb, self.selected(admin, is_deletion).await?)
     }
 
     /// The topics to delete, once the user has also agreed to those that are in use.
     pub(super) async fn confirmed_for_deletion(&self, client: &Client) -> anyhow::Result<Vec<String>> {
-        let selected = self.selected(&client.admin()).await?;
+        let is_deletion = true;
+        let selected = self.selected(&client.admin(), is_deletion).await?;
         let find = async |names: &[String]| Stakes::of_topics(client, names).await;
         self.confirm.confirm_deletion(Kind::Topic, "delete", selected, find).await
     }
 
-    async fn selected(&self, admin: &Admin) -> anyhow::Result<Selected> {
+    async fn selected(&self, admin: &Admin, is_deletion: bool) -> anyhow::Result<Selected> {
         let mut selected = resolve(admin, &self.topics).await?;
         if !self.dead_letters {
-            selected.matched = without_dead_letters(admin, &selected.matched).await?;
+            selected.matched = without_dead_letters(admin, &selected.matched, is_deletion).await?;
         }
         Ok(selected)
     }
@@ -62,7 +64,7 @@ pub(super) async fn resolve(admin: &Admin, selectors: &[Selector]) -> anyhow::Re
 }
 
 /// Leaves out the topics that may hold dead letters, and names them.
-async fn without_dead_letters(admin: &Admin, names: &[String]) -> anyhow::Result<Vec<String>> {
+async fn without_dead_letters(admin: &Admin, names: &[String], is_deletion: bool) -> anyhow::Result<Vec<String>> {
     let links = Links::all(admin).await.context("can't tell which topics hold dead letters")?;
     let checks = stream::iter(names).map(|name| may_hold_dead_letters(admin, &links, name));
     let verdicts: Vec<bool> = checks.buffered(READS_AT_ONCE).try_collect().await?;
@@ -77,6 +79,8 @@ async fn without_dead_letters(admin: &Admin, names: &[String]) -> anyhow::Result
         }
     }
 
+    // These go into the trash with their owners, where a purge spares their dead letters.
+    spared.retain(|name| !is_deletion || !links.moves_with_any(name, &ordinary));
     if !spared.is_empty() {
         diagnose(format_args!(
             "note: left out, as they may hold dead letters: {}; --dead-letters includes them",

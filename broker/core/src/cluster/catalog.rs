@@ -18,6 +18,7 @@ use super::{
     isolation::QuorumIsolation,
     refresh::Refresh,
     storage_quotas::{Expansion, StorageQuotas},
+    trash::TrashState,
 };
 use crate::{
     env::Clock,
@@ -50,6 +51,7 @@ pub struct ReplicatedCatalog {
     pub(crate) isolation: QuorumIsolation,
     pub(crate) trust: CatalogTrust,
     pub(crate) storage_quotas: StorageQuotas,
+    pub(crate) trash: TrashState,
 }
 
 impl ReplicatedCatalog {
@@ -72,6 +74,7 @@ impl ReplicatedCatalog {
             isolation: QuorumIsolation::default(),
             trust: CatalogTrust::default(),
             storage_quotas: StorageQuotas::default(),
+            trash: TrashState::default(),
         }
     }
 

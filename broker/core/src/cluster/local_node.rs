@@ -186,7 +186,9 @@ impl LocalNode {
     pub(crate) fn display_name(&self, group: GroupId) -> String {
         let named = self.catalog.read(|catalog| {
             let found = catalog.placement().set(group)?;
-            let name = format!("topic {}, partition {}", catalog.topics().by_id(found.topic)?.name, found.partition);
+            let kind = if catalog.is_in_trash(group) { "deleted topic" } else { "topic" };
+            let topic = catalog.topics().stored_by_id(found.topic)?;
+            let name = format!("{kind} {}, partition {}", topic.name, found.partition);
             Some(match found.members().count() - 1 {
                 0 => name,
                 others => format!("{name} and the {others} that share its Raft group"),

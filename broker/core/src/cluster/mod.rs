@@ -27,6 +27,7 @@
 //! | `shards` | the route to the leader of a group's shard |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 //! | `replay_topics` | deletes a group's replay topics with the group |
+//! | `trash` | why deleted topics are purged, and how many were |
 //! | `flush` | uploads that can't wait: before a deletion, at a stop, and on request |
 //! | `uploads` | how far all partitions with remote storage reach, and how far the bucket has them |
 //! | `voters` | which nodes should vote on the catalog |
@@ -57,6 +58,7 @@ pub(crate) mod shards;
 pub(crate) mod sharing;
 pub(crate) mod storage_quotas;
 pub(crate) mod table_usage;
+pub(crate) mod trash;
 pub(crate) mod unfinished;
 pub(crate) mod uploads;
 pub(crate) mod usability;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use busbar_delivery::progress::Progress;
+use busbar_machine::catalog::{Command, TrashCommand};
 use busbar_machine::group::{Committed, PartitionKey};
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, derived::ReplayTopic};
 
@@ -68,7 +69,7 @@ pub(crate) async fn delete_of(
         topics.map(|topic| (topic.name.to_string(), topic.id)).collect()
     });
 
-    let mut result = Ok(());
+    let mut result = purge_trashed(node, groups).await;
     for (topic, id) in topics {
         let records = waiting.get(&id).copied().unwrap_or(0);
         match upload_and_delete(node, &topic, Some(id), None).await {
@@ -94,4 +95,18 @@ pub(crate) async fn delete_of(
         }
     }
     result
+}
+
+/// Purges the replay topics of `groups` that are in the trash, so that an undelete of their owner does not bring them.
+async fn purge_trashed(node: &LocalNode, groups: &[GroupName]) -> Result<(), Refusal> {
+    let is_gone = |replays: ReplayTopic<'_>| groups.iter().any(|group| group.as_str() == replays.group);
+    let purges: Vec<TrashCommand> = node.catalog.read(|catalog| {
+        let trash = catalog.topics().trash().values();
+        let replays = trash.filter(|it| !it.is_root() && ReplayTopic::of(it.topic.name.as_str()).is_some_and(is_gone));
+        replays.map(|it| TrashCommand::Purge { id: it.topic.id, version: it.version, set_aside: Vec::new() }).collect()
+    });
+    for purge in purges {
+        node.catalog.submit(Command::Trash(purge)).await.map(drop)?;
+    }
+    Ok(())
 }

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Catalog, Command, PlacedSet, RestoreCommand, Role, Topic, TopicKind};
+use busbar_machine::catalog::{Catalog, Command, PlacedSet, RestoreCommand, Role, Topic, TopicKind, TrashCommand};
 use busbar_proto::{
     ErrorCode, NodeId, Refusal, TopicId, ops,
     policy::{Policy, Scope},
@@ -32,7 +32,7 @@ pub(crate) struct StorageQuotas {
     pub(crate) needs_erasure: tokio::sync::Notify,
 }
 
-/// The creation or the growth of a topic.
+/// The creation, the undelete or the growth of a topic.
 #[derive(Clone, Copy)]
 pub(crate) struct Expansion<'a> {
     pub(crate) topic: &'a str,
@@ -50,6 +50,9 @@ impl<'a> Expansion<'a> {
             Command::GrowTopic { name, partitions, .. } if !is_new(name) => (name, *partitions),
             Command::Restore(RestoreCommand::Start(wanted)) if is_new(&wanted.name) => {
                 (&wanted.name, wanted.layout.last()?.0)
+            }
+            Command::Trash(TrashCommand::Undelete { id, name, .. }) if is_new(name) => {
+                (name, catalog.topics().stored_by_id(*id)?.partition_count())
             }
             _ => return None,
         };

@@ -73,6 +73,6 @@ fn led_shards(node: &LocalNode) -> impl Iterator<Item = Arc<Shard>> {
 
 fn replicas(catalog: &Catalog, node_max: u32) -> Usage {
     let nodes = catalog.nodes().iter().filter(|node| !node.draining).count().max(1);
-    let used = catalog.placement().sets().map(|set| set.replicas.len()).sum();
+    let used = catalog.live_sets().map(|set| set.replicas.len()).sum();
     Usage { table: "replicas", used, limit: nodes * node_max as usize }
 }

@@ -19,7 +19,10 @@ use busbar_proto::{GroupName, MemberId, PartitionId, Refusal, Term, TopicName, p
 
 use super::{group_expiry, transactions};
 use crate::{
-    cluster::{LocalNode, floor, shard_topics::topic_updates},
+    cluster::{
+        LocalNode, floor,
+        shard_topics::{forget_purged, topic_updates},
+    },
     env::clock::Downtime,
     groups::{Shard, canary, consumer_times::ConsumerTimes, queue_sessions::QueueSessions, sessions::StallMeter},
 };
@@ -239,11 +242,11 @@ impl GroupCoordinator {
         stalls: &mut StallMeter,
     ) -> Result<(), Refusal> {
         shard.reach_level_14().await?;
+        let version = self.node.catalog.read(|catalog| catalog.version());
         if self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V15) {
             shard.reach_level_15().await?;
         }
 
-        let version = self.node.catalog.read(|catalog| catalog.version());
         if *synced_version != Some(version) {
             self.update_topics(shard).await?;
             *synced_version = Some(version);
@@ -273,6 +276,9 @@ impl GroupCoordinator {
             shard.propose(&Command::UpdateTopics(updates.clone())).await.map(drop)?;
             warn_of_unassigned_partitions(shard, &updates);
             warn_of_unstarted_groups(shard, &updates);
+        }
+        if let Some(command) = self.node.catalog.read(|catalog| forget_purged(catalog, &shard.read())) {
+            shard.propose(&command).await.map(drop)?;
         }
         Ok(())
     }

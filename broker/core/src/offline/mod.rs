@@ -128,7 +128,7 @@ impl Offline {
         let named = self.catalog.as_ref().ok().and_then(|catalog| {
             let found = catalog.placement().set(group)?;
             let partitions = found.members().map(|partition| partition.get()).collect::<Vec<_>>();
-            Some((catalog.topics().by_id(found.topic)?.name.to_string(), partitions))
+            Some((catalog.topics().stored_by_id(found.topic)?.name.to_string(), partitions))
         });
         let archived = self
             .conflict

@@ -157,7 +157,7 @@ impl Planner<'_> {
     fn plan_all(&mut self, catalog: &Catalog) -> Vec<Takeover> {
         let mut takeovers = Vec::new();
         for kind in [TopicKind::Records, TopicKind::Groups] {
-            for topic in catalog.topics().iter().filter(|topic| topic.kind == kind) {
+            for topic in catalog.topics().iter_stored().filter(|topic| topic.kind == kind) {
                 let groups = BTreeSet::from_iter(topic.partitions.iter().copied());
                 let reported = self.report.partitions.len();
                 for set in groups.into_iter().filter_map(|group| catalog.placement().set(group)) {

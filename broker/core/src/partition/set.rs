@@ -26,7 +26,7 @@ use busbar_proto::{
 use busbar_storage::ReadError;
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, oneshot, watch};
 
 use super::{
     Claims, Replica,
@@ -128,6 +128,8 @@ pub struct PartitionSet {
     disk: Arc<DiskSpace>,
     /// Whether too few replicas have free disk space.
     is_quorum_disk_low: AtomicBool,
+    /// Whether the topic is in the trash.
+    is_in_trash: watch::Sender<bool>,
     /// The storage quota of the topic.
     quota: RwLock<Option<Charge>>,
     /// Unset from the start until the quota's usage is known. Otherwise each restart would open a full quota.
@@ -195,6 +197,7 @@ impl PartitionSet {
             opener,
             disk,
             is_quorum_disk_low: AtomicBool::new(false),
+            is_in_trash: watch::Sender::new(false),
             quota: RwLock::new(None),
             quota_known: SetOnce::new_with((!options.has_quota).then_some(())),
             is_erasure_requested: AtomicBool::new(false),
@@ -644,6 +647,9 @@ impl PartitionSet {
     }
 
     fn check(&self, batch: &ChunkedBatch, in_transaction: bool) -> Result<BatchHeader, Refusal> {
+        if *self.is_in_trash.borrow() {
+            return Err(deleted());
+        }
         self.check_disk()?;
         self.group.require_one_history()?;
         let settings = self.settings.read();
@@ -720,6 +726,19 @@ impl PartitionSet {
         }
     }
 
+    /// Records whether the topic is in the trash.
+    pub(crate) fn set_in_trash(&self, is_in_trash: bool) {
+        self.is_in_trash.send_if_modified(|before| std::mem::replace(before, is_in_trash) != is_in_trash);
+    }
+
+    /// Waits until the topic is in the trash. No new request finds it there, and this ends those that hold the replica
+    /// already. Cancel safe.
+    pub(crate) async fn wait_for_trash(&self) -> Refusal {
+        // The sender lives as long as `self`.
+        let _ = self.is_in_trash.subscribe().wait_for(|is_in_trash| *is_in_trash).await.map(drop);
+        deleted()
+    }
+
     /// Stops the sequencer and the Raft group, and keeps the log.
     pub async fn stop(&self, checkpoint: bool) {
         self.budget.close();
@@ -729,6 +748,11 @@ impl PartitionSet {
         self.group.stop().await;
         self.tasks.shutdown(Duration::from_secs(5)).await;
     }
+}
+
+/// The refusal is retryable, because the topic may just have been undeleted.
+fn deleted() -> Refusal {
+    Refusal::new(Reason::NotLeader, "the topic was deleted: look it up again")
 }
 
 fn set_size(partitions: &[PartitionId]) -> u32 {

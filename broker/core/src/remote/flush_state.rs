@@ -50,8 +50,9 @@ impl FlushState {
 pub(crate) struct BackupRounds {
     progress: Mutex<BackupProgress>,
     requested: Notify,
-    /// The deleted topics whose final offsets are in a backup that this node has stored.
-    pub(crate) saved_topics: Mutex<BTreeSet<TopicId>>,
+    /// The deleted topics whose final offsets are in a backup that this node has stored. Each has the catalog's version
+    /// at its deletion, because a topic may be undeleted and deleted again.
+    pub(crate) saved_topics: Mutex<BTreeSet<(TopicId, u64)>>,
 }
 
 #[derive(Clone, Default)]

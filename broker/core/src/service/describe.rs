@@ -68,7 +68,12 @@ impl DescribeHandler {
                 checked => drop(checked?),
             },
         }
-        Ok(replica_states::local_states(&self.node, topic))
+        let mut states = replica_states::local_states(&self.node, topic);
+        self.node.catalog.read(|catalog| {
+            let is_in_trash = |id: TopicId| catalog.topics().trash().contains_key(&id);
+            states.retain(|state| !TopicId::from_slice(&state.topic_id).is_some_and(is_in_trash));
+        });
+        Ok(states)
     }
 
     /// The size of each wanted partition's replica on this node, and the free space.

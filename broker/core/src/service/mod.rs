@@ -29,6 +29,7 @@
 //! | [`topic_configs`] | a topic's settings by name; the defaults for new topics |
 //! | [`settings`] | applies and exports a file of settings |
 //! | `users` | administration of users; the caller's identity |
+//! | `trash` | moves topics into the trash, and purges them |
 //! | `restore` | restores from the bucket of another cluster |
 //! | `relations` | a topic's owners and ancestors |
 //! | `linking`, `pattern_exclusion` | links a chosen topic to its owners, which keeps it out of patterns |
@@ -83,6 +84,7 @@ pub mod topic_lookup;
 mod topic_matching;
 mod topics;
 pub mod transactions;
+mod trash;
 mod upload;
 mod users;
 pub mod validate;

@@ -49,7 +49,8 @@ fn tombstone_horizon(replica: &LocalReplica, partition: PartitionId) -> Option<v
 }
 
 fn replicas_of(local: &LocalNode, topic: TopicId) -> Vec<LocalReplica> {
-    let groups: Option<Vec<_>> = local.catalog.read(|catalog| Some(catalog.topics().by_id(topic)?.groups().collect()));
+    let groups: Option<Vec<_>> =
+        local.catalog.read(|catalog| Some(catalog.topics().stored_by_id(topic)?.groups().collect()));
     groups.into_iter().flatten().filter_map(|group| local.replicas.get(group)).collect()
 }
 

@@ -15,7 +15,7 @@ use futures::future::join_all;
 
 use crate::{
     cluster::{
-        LocalNode, floor,
+        LocalNode, LocalReplica, floor,
         quorum::is_quorum,
         usability::{Fault, Usability},
     },
@@ -104,7 +104,7 @@ fn warn_of_lost_quorums(local: &LocalNode) {
         return; // the last node leaves nobody waiting
     }
 
-    let replicas = local.replicas.all();
+    let replicas = live_replicas(local);
     let catalog: &GroupHandle = local.catalog.group();
     let groups = [catalog].into_iter().chain(replicas.iter().map(|replica| replica.group()));
     let usability = Usability::of(local);
@@ -155,6 +155,13 @@ async fn ask_peers(local: &LocalNode, last_contacts: &mut BTreeMap<NodeId, Insta
     join_all(others.into_iter().map(ask)).await.into_iter().flatten().collect()
 }
 
+/// This node's replicas, without those in the trash, for which no client waits.
+fn live_replicas(local: &LocalNode) -> Vec<LocalReplica> {
+    let mut replicas = local.replicas.all();
+    local.catalog.read(|catalog| replicas.retain(|replica| !catalog.is_in_trash(replica.group_id())));
+    replicas
+}
+
 /// A group that needs this node for its quorum.
 fn needed_by(local: &LocalNode, peers: &BTreeMap<NodeId, Peer>, usability: &Usability) -> Option<GroupId> {
     let is_needed = |group: &GroupHandle| {
@@ -168,7 +175,7 @@ fn needed_by(local: &LocalNode, peers: &BTreeMap<NodeId, Peer>, usability: &Usab
         is_needed(local.id(), &voters, peers, is_ready, |node| usability.fault(node))
     };
 
-    let replicas = local.replicas.all();
+    let replicas = live_replicas(local);
     let catalog: &GroupHandle = local.catalog.group();
     replicas.iter().map(|replica| replica.group()).chain([catalog]).find(|group| is_needed(group)).map(GroupHandle::id)
 }

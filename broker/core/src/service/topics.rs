@@ -5,8 +5,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Command, ConfigChange, Growth, NewTopic, Operation, Outcome, Properties, Reconfiguration,
-    ReplicaChange, Topic, TopicConfig, TopicKind,
+    Access, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome, Properties,
+    Reconfiguration, ReplicaChange, Role, Topic, TopicConfig, TopicKind,
 };
 use busbar_macros::boxed;
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
@@ -21,6 +21,7 @@ use super::{
     derived_topics,
     loss::{self, Consent, LossGuard, TopicChange},
     topic_configs::defaults::TopicDefaults,
+    trash::{self, Disposal},
     views,
 };
 use crate::cluster::{
@@ -588,24 +589,94 @@ impl TopicHandler {
     pub async fn delete_exactly(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
         let name = topic.name.as_str();
         self.authorizer.require(context, Access::DeleteTopic(name)).await?;
-        self.delete_uploaded(context, name, Some(topic.id)).await?;
+        self.dispose(context, name, Some(topic), Disposal::Trash).await?;
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(topic.id).is_none()).await;
         Ok(())
     }
 
-    /// Deletes the topic that currently has this name.
-    pub async fn delete(&self, context: &RequestContext, name: String) -> Result<(), Refusal> {
-        self.authorizer.require(context, Access::DeleteTopic(&name)).await?;
-        let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).map(|topic| topic.id));
-        self.delete_uploaded(context, &name, id).await
+    /// Moves the topic that currently has this name into the trash. Below feature level 15 there is none.
+    pub async fn delete(&self, context: &RequestContext, name: String) -> Result<v1::DeleteTopicResponse, Refusal> {
+        self.delete_named(context, &name, Disposal::Trash).await
     }
 
-    /// Deletes a topic. One with remote storage is uploaded first, because the deletion may be a mistake.
+    /// Like [`Self::delete`], and frees the topic's space at once.
+    pub async fn purge(&self, context: &RequestContext, name: String) -> Result<v1::DeleteTopicResponse, Refusal> {
+        self.delete_named(context, &name, Disposal::Purge).await
+    }
+
+    /// The newest topic that `is_named` selects among those that went into the trash with an owner, if the caller may
+    /// delete it. A script that deletes a topic and then its dead letters must not fail at the second step.
+    pub fn deleted_with_owner(&self, context: &RequestContext, is_named: impl Fn(&Topic) -> bool) -> Option<Topic> {
+        let topic = self.node.catalog.read(|catalog| {
+            let found = catalog.topics().trash().values().filter(|it| !it.was_named && is_named(&it.topic));
+            found.max_by_key(|it| it.version).map(|it| it.topic.clone())
+        })?;
+        self.authorizer.allows(context, Access::DeleteTopic(topic.name.as_str())).then_some(topic)
+    }
+
+    async fn delete_named(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        disposal: Disposal,
+    ) -> Result<v1::DeleteTopicResponse, Refusal> {
+        self.authorizer.require(context, Access::DeleteTopic(name)).await?;
+        let find = || self.node.catalog.read(|catalog| catalog.topics().by_name(name).cloned());
+        if self.has_trash() {
+            // This node may not know of a creation or a deletion yet.
+            self.confirm_catalog().await?;
+        }
+        let topic = find().or_else(|| self.deleted_with_owner(context, |topic| topic.name.as_str() == name));
+        self.dispose(context, name, topic.as_ref(), disposal).await
+    }
+
+    /// The reply topics of `topic` that the caller may not delete. No right on a shared one follows from its name, so
+    /// it may be another team's.
+    fn foreign_replies(&self, context: &RequestContext, topic: &Topic) -> Vec<TopicId> {
+        let mut replies: Vec<(TopicId, TopicName)> = self.node.catalog.read(|catalog| {
+            let owned = catalog.topics().owned_by(topic.id).filter(|(_, link)| link.role == Role::Replies);
+            owned.map(|(replies, _)| (replies.id, replies.name.clone())).collect()
+        });
+        let shared = busbar_proto::derived::replies_of(topic.name.as_str(), None);
+        replies.retain(|(_, name)| {
+            name.as_str() == shared && !self.authorizer.allows(context, Access::DeleteTopic(&shared))
+        });
+        replies.into_iter().map(|(id, _)| id).collect()
+    }
+
+    fn has_trash(&self) -> bool {
+        self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V15)
+    }
+
+    /// Runs and audits an authorized deletion. A topic with remote storage is uploaded, because the deletion may be a
+    /// mistake.
     #[boxed]
-    async fn delete_uploaded(&self, context: &RequestContext, name: &str, id: Option<TopicId>) -> Result<(), Refusal> {
-        let deletion = upload_and_delete(&self.node, name, id, Some(context.caller.principal()));
-        let changes = self.node.catalog.read(|catalog| Changes::of_deleted_topic(catalog, id));
-        let deleted = self.authorizer.audit().record_changes(context, ("topic.delete", name), changes, deletion).await;
+    async fn dispose(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        topic: Option<&Topic>,
+        disposal: Disposal,
+    ) -> Result<v1::DeleteTopicResponse, Refusal> {
+        let principal = context.caller.principal();
+        let deletion = async {
+            if !self.has_trash() {
+                upload_and_delete(&self.node, name, topic.map(|topic| topic.id), Some(principal)).await?;
+                return Ok(v1::DeleteTopicResponse::default());
+            }
+            let topic = topic.ok_or_else(|| self.node.catalog.read(|catalog| catalog.topics().unknown(name)))?;
+            trash::delete(&self.node, topic, principal, self.foreign_replies(context, topic), disposal).await
+        };
+
+        let audit = self.authorizer.audit();
+        let changes = self.node.catalog.read(|catalog| Changes::of_deleted_topic(catalog, topic.map(|topic| topic.id)));
+        let deleted = audit.record_changes(context, ("topic.delete", name), changes, deletion).await;
+        for owned in deleted.iter().flat_map(|response| &response.owned_topics) {
+            audit.change(context, "topic.delete", owned, &deleted);
+        }
+        if disposal == Disposal::Purge && deleted.is_ok() {
+            audit.change(context, "topic.purge", name, &deleted);
+        }
         deleted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
 }

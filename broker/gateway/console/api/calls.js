@@ -47,8 +47,17 @@ export const topicConfigs = async (name, signal) =>
 /** @type {(name: string, json: { set: Record<string, string>, reset: string[], allow_data_loss?: boolean }) => Promise<unknown>} */
 export const changeTopicConfigs = (name, json) => request("PATCH", ["topics", name, "configs"], { json });
 
-/** @type {(name: string) => Promise<unknown>} */
+/** @type {(name: string) => Promise<{ in_trash_until_ms: number | null }>} */
 export const deleteTopic = (name) => request("DELETE", ["topics", name], { query: { confirm: name } });
+
+/** @type {(signal: AbortSignal) => Promise<Api.DeletedTopic[]>} */
+export const deletedTopics = async (signal) => (await list("topics", ["deleted-topics"], { signal })).topics;
+
+/** @type {(id: string, json: { new_name?: string }) => Promise<Api.Undeleted>} */
+export const undeleteTopic = (id, json) => request("POST", ["deleted-topics", id, "undelete"], { json });
+
+/** @type {(id: string) => Promise<{ set_aside: string[] }>} */
+export const purgeTopic = (id) => request("DELETE", ["deleted-topics", id]);
 
 /** @type {(name: string, record: object) => Promise<Api.Position>} */
 export const publish = async (name, record) => {

@@ -155,6 +155,23 @@ export interface Topic {
   owners?: TopicOwner[];
 }
 
+export interface DeletedTopic {
+  name: string;
+  id: string;
+  deleted_by: string | null;
+  deleted_at_ms: number;
+  expires_at_ms: number;
+  in_trash: boolean;
+  owned_topics: string[];
+}
+
+export interface Undeleted {
+  topics: string[];
+  restoring: boolean;
+  complete: boolean;
+  warnings: string[];
+}
+
 export interface Renamed {
   topics: { name: string; new_name: string }[];
   effects: { text: string; needs_consent: boolean }[];

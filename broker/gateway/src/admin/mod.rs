@@ -10,6 +10,7 @@ mod rename;
 mod topics;
 mod traffic;
 mod transactions;
+mod trash;
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -25,6 +26,7 @@ pub(crate) fn router() -> OpenApiRouter<Gateway> {
     let routers = [
         topics::router(),
         rename::router(),
+        trash::router(),
         groups::router(),
         transactions::router(),
         dead_letters::router(),

@@ -8,7 +8,8 @@ use busbar_proto::limits::{LARGE_BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPL
 use busbar_proto::ops::CheckTopicChangeRequest;
 use busbar_views::{
     ownership::Links,
-    topics::{Deleted, Partition, Topic, TopicConfigs, TopicDetails},
+    topics::{Partition, Topic, TopicConfigs, TopicDetails},
+    trash::{self, Deleted},
     trim::{self, Trim, Trimmed},
     usage::UsageReports,
     why::RecordState,
@@ -310,18 +311,27 @@ async fn change_topic_configs(
     Ok(Json(admin.topic_configs().describe(path.topic).await?.into()))
 }
 
-/// Permanently delete a topic and its records
-#[utoipa::path(delete, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath, Confirmation),
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct PurgeOption {
+    /// Skip the trash, and free the space at once. Only a backup can bring the topic back.
+    purge: Option<bool>,
+}
+
+/// Delete a topic
+///
+/// It goes into the trash, with its dead letters, replays and replies.
+#[utoipa::path(delete, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath, Confirmation, PurgeOption),
     responses((status = OK, description = "The topic is deleted.", body = Deleted)))]
 async fn delete_topic(
     caller: Caller,
     Path(TopicPath { topic }): Path<TopicPath>,
     Query(confirmation): Query<Confirmation>,
+    Query(PurgeOption { purge }): Query<PurgeOption>,
 ) -> Result<Json<Deleted>, Problem> {
     let is_ambiguous = async { Ok(topic == "keys" || caller.client().admin().describe_topic(&topic).await?.key_index) };
     confirmation.check(&topic, is_ambiguous).await?;
-    caller.client().admin().delete_topic(&topic).await?;
-    Ok(Json(Deleted { deleted: topic }))
+    Ok(Json(trash::delete(&caller.client().admin(), &topic, purge == Some(true)).await?))
 }
 
 #[derive(Deserialize, ToSchema)]

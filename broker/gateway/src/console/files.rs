@@ -72,6 +72,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "pages/topics/settings.js",
     "pages/topics/stored.js",
     "pages/topics/topic.js",
+    "pages/topics/trash.js",
     "pages/traffic.js",
     "pages/transactions/list.js",
     "pages/transactions/transaction.js",

@@ -48,8 +48,10 @@ impl Admin for AdminService {
         request: Request<DeleteTopicRequest>,
     ) -> Result<Response<DeleteTopicResponse>, Status> {
         let (context, request) = convert::split(request);
-        self.broker.topics.delete(&context, request.name).await?;
-        Ok(Response::new(DeleteTopicResponse {}))
+        let topics = &self.broker.topics;
+        let DeleteTopicRequest { name, purge } = request;
+        let deleted = if purge { topics.purge(&context, name).await } else { topics.delete(&context, name).await };
+        Ok(Response::new(deleted?))
     }
 
     async fn alter_topic(&self, request: Request<AlterTopicRequest>) -> Result<Response<AlterTopicResponse>, Status> {

@@ -9,8 +9,9 @@ use busbar_macros::grpc_service;
 use busbar_proto::{
     limits::MESSAGE_BYTES_MAX,
     ops::{
-        DescribeBackupRequest, DescribeBackupResponse, ListRestoresRequest, ListRestoresResponse, RestoreRequest,
-        StartRestoreResponse, TakeOverBucketRequest, TakeOverBucketResponse, UploadAllRequest, UploadAllResponse,
+        DescribeBackupRequest, DescribeBackupResponse, ListRestoresRequest, ListRestoresResponse, PurgeDeletedRequest,
+        PurgeDeletedResponse, RestoreRequest, StartRestoreResponse, TakeOverBucketRequest, TakeOverBucketResponse,
+        UploadAllRequest, UploadAllResponse,
         restores_server::{Restores, RestoresServer},
     },
 };
@@ -36,6 +37,14 @@ impl Restores for RestoresService {
     async fn restore(&self, request: Request<RestoreRequest>) -> Result<Response<StartRestoreResponse>, Status> {
         let (context, request) = convert::split(request);
         Ok(Response::new(self.broker.restores.start(&context, request).await?))
+    }
+
+    async fn purge_deleted(
+        &self,
+        request: Request<PurgeDeletedRequest>,
+    ) -> Result<Response<PurgeDeletedResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.restores.purge_deleted(&context, &request.topic).await?))
     }
 
     async fn take_over_bucket(

@@ -108,6 +108,8 @@ pub enum Command {
         /// Who deletes it.
         principal: String,
     },
+    /// Moves a topic into the trash, or out of it. Needs feature level 15.
+    Trash(super::TrashCommand),
     /// Changes settings of a topic.
     AlterTopic {
         /// The topic's name.
@@ -285,6 +287,7 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::Trash(_) => FeatureLevel::V15,
             Self::DeleteTopicBy { .. } => FeatureLevel::V14,
             Self::RenameTopic(_) => FeatureLevel::V15,
             // These replace a dead node below the floor, so every release must be able to read them.

@@ -55,15 +55,28 @@ impl DeletedTopics {
 
     /// Remembers a topic that is about to be deleted, if the bucket may have its records.
     pub(super) fn add(&mut self, topic: &Topic, version: u64, level: FeatureLevel) -> Result<(), Refusal> {
-        if !topic.config.remote.is_enabled && !topic.config.remote.was_uploaded {
-            return Ok(());
-        }
-        if self.versions.len() >= limits::TOPICS_MAX {
+        self.check_room(std::slice::from_ref(topic))?;
+        self.insert(topic, version, level);
+        Ok(())
+    }
+
+    /// Checks that these topics can be remembered.
+    pub(super) fn check_room(&self, topics: &[Topic]) -> Result<(), Refusal> {
+        let added = topics.iter().filter(|topic| may_have_objects(topic)).count();
+        if added > 0 && self.versions.len() + added > limits::TOPICS_MAX {
             let message = format!(
                 "{} deleted topics are not yet deleted in the bucket: check that the nodes reach it, and retry later",
                 self.versions.len()
             );
             return Err(refusal(Reason::LimitReached, message));
+        }
+        Ok(())
+    }
+
+    /// [`Self::add`] after its check.
+    pub(super) fn insert(&mut self, topic: &Topic, version: u64, level: FeatureLevel) {
+        if !may_have_objects(topic) {
+            return;
         }
 
         self.versions.insert(topic.id, version);
@@ -80,7 +93,6 @@ impl DeletedTopics {
                 },
             );
         }
-        Ok(())
     }
 
     /// Records who has deleted a topic. A retry by someone else changes nothing.
@@ -121,4 +133,8 @@ impl DeletedTopics {
         self.restorable.remove(&id);
         self.versions.remove(&id).is_some()
     }
+}
+
+fn may_have_objects(topic: &Topic) -> bool {
+    topic.config.remote.is_enabled || topic.config.remote.was_uploaded
 }

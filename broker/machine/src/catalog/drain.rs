@@ -35,6 +35,10 @@ pub(super) fn plan(
         let mut to = set.target().to_vec();
         if to.contains(&node) {
             let found = substitute(&mut load, set, &to, node).or_else(|| shrink_shard(catalog, set, node));
+            // The trash never holds up a drain: the nodes purge what can't leave.
+            if found.is_none() && catalog.is_in_trash(set.group) {
+                continue;
+            }
             to = found.ok_or_else(|| {
                 let message = format!(
                     "node {node} can't be drained: its partitions need 1 more node(s); the number of other \

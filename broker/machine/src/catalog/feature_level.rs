@@ -61,6 +61,7 @@ impl FeatureLevel {
         "with a bucket, each topic that has not opted out is backed up",
         "a publish with an idempotency key follows a policy's split",
         "owned topics follow their owners' settings, and patterns skip shadows and Kafka's skip dead letters",
+        "a deleted topic goes into the trash",
     ];
 
     /// The highest level that this build shares with a node that supports the levels up to `number`.

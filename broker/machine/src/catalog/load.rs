@@ -31,6 +31,8 @@ struct NodeLoad {
 pub(super) struct Load {
     counts_by_node: BTreeMap<NodeId, NodeLoad>,
     racks: Racks,
+    /// How many of the replicas are in the trash, which gives way to new ones.
+    trashed_replicas: u64,
 }
 
 impl Load {
@@ -40,7 +42,10 @@ impl Load {
             let counts = catalog.placement().counts_of(node);
             (node, NodeLoad { replicas: counts.replicas, leaders: counts.leaders, ..NodeLoad::default() })
         };
-        Self { counts_by_node: nodes.into_iter().map(load_of).collect(), racks: catalog.nodes().racks() }
+        let trashed = catalog.trashed_sets().flat_map(PlacedSet::target).filter(|node| nodes.contains(node));
+        let trashed_replicas = trashed.count() as u64;
+        let counts_by_node = nodes.into_iter().map(load_of).collect();
+        Self { counts_by_node, racks: catalog.nodes().racks(), trashed_replicas }
     }
 
     /// Like [`Self::new`], for more partitions of `topic`. The per-topic counts start from those that it has.
@@ -61,7 +66,8 @@ impl Load {
     /// Each replica of a Raft group costs memory on its node, so their average number per node is limited.
     pub(super) fn check_room(&self, name: &TopicName, more: u64, max: u32, room: Room) -> Result<(), Refusal> {
         let capacity = u64::from(max) * self.counts_by_node.len() as u64;
-        let taken: u64 = self.counts_by_node.values().map(|counts| u64::from(counts.replicas)).sum();
+        let stored: u64 = self.counts_by_node.values().map(|counts| u64::from(counts.replicas)).sum();
+        let taken = stored.saturating_sub(self.trashed_replicas);
         if taken + more <= room.of(capacity as usize) as u64 {
             return Ok(());
         }

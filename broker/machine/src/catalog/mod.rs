@@ -8,7 +8,7 @@
 //! | part | owns |
 //! |---|---|
 //! | [`Nodes`] | addresses, racks, and which nodes are draining or removed |
-//! | [`Topics`] | names, settings, and the Raft group of each partition |
+//! | [`Topics`] | names, settings, the Raft group of each partition, and the trash |
 //! | [`Placement`] | the replicas of each [`PlacedSet`], moves, and the latest rebalance |
 //! | [`Producers`] | producer ids and names |
 //! | [`EntityConfigs`] | Kafka's client quotas, and its configs of groups and brokers |
@@ -101,11 +101,11 @@ pub use restores::{
 };
 pub use room::SweepCommand;
 pub use topics::{
-    ALL_REPLICAS, Backup, Changes, Cleanup, CompanionUpload, Companions, ConfigChange, Durability, GROUPS_TOPIC,
-    Growth, Link, Linking, MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NameChange, NewTopic, OWNERS_PER_COMMAND_MAX,
-    Ownership, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, Rename, RenamedTopics, Role,
-    Stated, Tie, TimeConfig, Topic, TopicConfig, TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list,
-    shorten_replica_lists,
+    ALL_REPLICAS, Backup, Changes, Cleanup, CompanionUpload, Companions, ConfigChange, Deletion, Durability,
+    GROUPS_TOPIC, Growth, Link, Linking, MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NameChange, NewTopic,
+    OWNERS_PER_COMMAND_MAX, Ownership, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig,
+    Rename, RenamedTopics, Role, Stated, Tie, TimeConfig, Topic, TopicConfig, TopicKind, Topics, TrashCommand, Trashed,
+    UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
 };
 pub use users::{EARLIER_TOKENS_MAX, USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};
@@ -270,16 +270,16 @@ impl Catalog {
         &self.bucket
     }
 
-    /// The set that a partition belongs to.
+    /// The set that a partition belongs to, also in the trash.
     pub fn set_of(&self, topic: TopicId, partition: PartitionId) -> Option<&PlacedSet> {
-        self.placement.set(self.topics.by_id(topic)?.group_of(partition).ok()?)
+        self.placement.set(self.topics.stored_by_id(topic)?.group_of(partition).ok()?)
     }
 
-    /// The number of replicas in the cluster, without those of consumer group shards.
+    /// The number of replicas in the cluster, without those of consumer group shards and of the trash.
     pub fn replicas_with_records(&self) -> u64 {
         let all: u64 = self.nodes.ids().map(|node| u64::from(self.placement.counts_of(node).replicas)).sum();
         let shards = self.topics.groups_topic().into_iter().flat_map(|topic| self.placement.sets_of(topic));
-        all - shards.map(|set| set.target().len() as u64).sum::<u64>()
+        all - shards.chain(self.trashed_sets()).map(|set| set.target().len() as u64).sum::<u64>()
     }
 
     fn dispatch(&mut self, command: Command) -> Result<Applied, Refusal> {
@@ -315,6 +315,7 @@ impl Catalog {
             }
             Command::DeleteTopic { name, id } => self.delete_topic(&name, id),
             Command::DeleteTopicBy { name, id, principal } => self.delete_topic_by(&name, id, principal),
+            Command::Trash(command) => self.apply_to_trash(command),
             Command::AlterTopic { name, id, number, change } => {
                 self.change_and_hand_down(&name, |topics, level| topics.alter(&name, id, number, change, level))
             }

@@ -524,9 +524,11 @@ impl Catalog {
         let partitions =
             TableDemand { limit: PARTITIONS_MAX, used: self.topics.partition_count(), added: more.partitions };
         let nodes = self.nodes.eligible(unreachable);
+        let stored: usize = nodes.iter().map(|node| self.placement.counts_of(*node).replicas as usize).sum();
+        let trashed = self.trashed_sets().flat_map(PlacedSet::target).filter(|node| nodes.contains(node)).count();
         let replicas = TableDemand {
             limit: node_max.map_or(usize::MAX, |max| nodes.len().saturating_mul(max as usize)),
-            used: nodes.iter().map(|node| self.placement.counts_of(*node).replicas as usize).sum(),
+            used: stored.saturating_sub(trashed),
             added: more.replicas,
         };
         let Usage { limit, used, .. } = self.topics.property_usage();

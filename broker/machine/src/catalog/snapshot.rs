@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{
     Acls, BucketState, Catalog, Companions, DeletedTopics, EntityConfigs, FeatureLevel, Identity, Lineages,
     NamedProducer, Node, Nodes, Owners, Ownership, PlacedSet, Placement, Policies, Producers, Rebalance,
-    RestorableTopic, Restores, Topic, Topics, Users,
+    RestorableTopic, Restores, Topic, Topics, Trashed, Users,
 };
 use crate::codec::DecodeError;
 
@@ -71,6 +71,8 @@ struct Snapshot {
     nodes: Vec<Node>,
     removed_nodes: Vec<NodeId>,
     topics: Vec<Topic>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    trash: Vec<Trashed>,
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     deleted_topics: VecDeque<TopicId>,
     partitions: Vec<PlacedSet>,
@@ -130,6 +132,7 @@ impl Catalog {
             nodes,
             removed_nodes,
             topics,
+            trash: self.topics.trash().values().cloned().collect(),
             deleted_topics,
             partitions,
             named_producers,
@@ -159,7 +162,7 @@ impl Catalog {
         ensure(stored.entity_configs.is_valid(), "entity configs", "out of order, or empty")?;
 
         let nodes = Nodes::restore(stored.next_node_id, stored.nodes, stored.removed_nodes)?;
-        let mut topics = Topics::restore(stored.topics, stored.deleted_topics)?;
+        let mut topics = Topics::restore(stored.topics, stored.trash, stored.deleted_topics)?;
         topics.companions = stored.companions;
         if stored.feature_level >= FeatureLevel::V15 {
             topics.store_ownership(stored.ownership);

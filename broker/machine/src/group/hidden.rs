@@ -14,8 +14,8 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, TopicId, limits};
 use bytes::BytesMut;
 
 use super::{
-    Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, Topic, TopicInfo, kafka::OffsetMetadata,
-    pending::PendingOffsets, queue::Totals,
+    Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Pass, Position, Topic, TopicInfo,
+    kafka::OffsetMetadata, pending::PendingOffsets, queue::Totals,
 };
 use crate::{
     codec::{DecodeError, Reader},
@@ -49,25 +49,34 @@ struct HiddenOffset {
     committed_number: CommitNumber,
     metadata: Option<OffsetMetadata>,
     negative_offset: Option<i64>,
+    passes: Vec<Pass>,
 }
 
 fields!(HiddenTopic { partitions, bytes });
 fields!(Hidden { offsets, pending, totals });
-fields!(HiddenOffset { claim, committed, committed_claim, committed_number, metadata, negative_offset });
+fields!(HiddenOffset { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes });
 
 impl HiddenOffset {
     /// `None` if the position has no offset.
     fn of(position: &Position) -> Option<Self> {
-        let Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, .. } =
+        let Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, .. } =
             position.clone();
         let has_offset = committed.is_some() || negative_offset.is_some();
-        has_offset.then_some(Self { claim, committed, committed_claim, committed_number, metadata, negative_offset })
+        has_offset.then_some(Self {
+            claim,
+            committed,
+            committed_claim,
+            committed_number,
+            metadata,
+            negative_offset,
+            passes,
+        })
     }
 
     fn position(self) -> Position {
-        let Self { claim, committed, committed_claim, committed_number, metadata, negative_offset } = self;
+        let Self { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes } = self;
         let free = Position::default();
-        Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, ..free }
+        Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, ..free }
     }
 }
 

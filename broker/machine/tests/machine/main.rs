@@ -45,3 +45,4 @@ mod tables;
 mod topic_growth;
 mod topic_properties;
 mod transaction;
+mod trash;

@@ -25,7 +25,7 @@ async fn new_replicas_stay_unopened_until_they_get_a_permit() {
         create(broker, topic).await;
     }
     until("all three wait", || broker.node().replicas.reservations().len() == 3).await;
-    broker.topics.delete(&CONTEXT, DELETED.to_string()).await.unwrap();
+    broker.topics.purge(&CONTEXT, DELETED.to_string()).await.unwrap();
     assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(DELETED).is_none()).await);
     assert_eq!(logs(), before);
 

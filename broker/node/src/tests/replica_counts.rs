@@ -167,7 +167,7 @@ async fn an_undeleted_topic_keeps_the_replicas_from_a_move() {
         move_first_partition(broker, name, 3).await;
         let is_settled = || broker.catalog().read(|all| all.placement().sets().all(|set| set.moving_to.is_none()));
         until("the move ends", is_settled).await;
-        broker.topics.delete(&CONTEXT, name.to_owned()).await.unwrap();
+        broker.topics.purge(&CONTEXT, name.to_owned()).await.unwrap();
 
         let mut request = busbar_proto::ops::RestoreRequest::default();
         request.deleted = true;

@@ -297,7 +297,7 @@ pub async fn run(topics: &Topics<'_>, options: &CopyOptions) -> anyhow::Result<C
     // The journal goes first. A run after a crash then finds an open target that retention has not changed. The
     // journal of an incomplete copy stays, because nothing else tells a later run of the loss.
     if plan.is_some() && !options.keep_open && removed == 0 {
-        target_admin.delete_topic(topics.journal()).await.context("the records are copied, but the journal remains")?;
+        target_admin.purge_topic(topics.journal()).await.context("the records are copied, but the journal remains")?;
     }
     if is_open && !options.keep_open {
         let applied = settings.apply(&target_admin, to, comparison.partition_bytes_max, reporter).await;

@@ -141,7 +141,7 @@ impl Admin for Service {
         request: Request<v1::DeleteTopicRequest>,
     ) -> Result<Response<v1::DeleteTopicResponse>, Status> {
         self.shared.edit(|state| state.delete(&request.get_ref().name))?;
-        Ok(Response::new(v1::DeleteTopicResponse {}))
+        Ok(Response::new(v1::DeleteTopicResponse::default()))
     }
 
     async fn alter_topic(

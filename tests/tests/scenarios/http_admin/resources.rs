@@ -48,7 +48,7 @@ async fn topics_are_created_paged_changed_described_and_deleted() -> anyhow::Res
         assert!(document.pointer(reference).is_some(), "{reference}");
     }
 
-    assert_eq!(api.expect(200, "DELETE /v1/topics/c").await?, json!({"deleted": "c"}));
+    assert_eq!(api.expect(200, "DELETE /v1/topics/c").await?["deleted"], "c");
     for (status, reason, request) in [
         (409, "TOPIC_EXISTS", r#"POST /v1/topics {"name":"a","replicas":1}"#),
         (400, "INVALID_NAME", r#"POST /v1/topics {"name":"a b","replicas":1}"#),

@@ -250,7 +250,7 @@ async fn no_mishap_of_an_operator_costs_a_record() -> anyhow::Result<()> {
     lose_objects(&site).await?;
     restore_elsewhere(&site.minio).await?;
 
-    site.busbar.text(&["topic", "delete", KEPT]).await?;
+    site.busbar.text(&["topic", "delete", "--purge", KEPT]).await?;
     site.busbar.text(&["restore", "--deleted", "--topic", KEPT]).await?;
     check_records(&site.busbar, KEPT, &lines([0..100, 100..110])).await?;
     site.cluster.finish().await

@@ -66,6 +66,7 @@ async fn the_deleter_gets_the_moment_of_the_deletion_back_and_a_later_owner_noth
     owner.admin().delete_topic(TOPIC).await?;
 
     let deleted = owner.admin().restores().list_deleted().await?;
+    assert!(deleted[0].in_trash, "{deleted:?}");
     assert_eq!(Vec::from_iter(deleted.iter().map(|it| (&*it.name, &*it.deleted_by))), [(TOPIC, "owner")]);
     for (client, has_hint) in [(&admin, true), (&owner, true), (&other, false)] {
         let error = client.admin().describe_topic(TOPIC).await.err().context("the topic exists")?.to_string();
@@ -74,11 +75,15 @@ async fn the_deleter_gets_the_moment_of_the_deletion_back_and_a_later_owner_noth
     ensure!(is_denied(undelete(&other, "").await), "another manager of the name has undeleted it");
     ensure!(is_denied(undelete(&owner, "orders.old").await), "only an administrator may rename it");
 
-    assert_eq!(undelete(&owner, "").await?, [TOPIC]);
+    assert_eq!(undelete(&owner, "").await?[0], TOPIC);
     assert_eq!(next_offset(&admin, &mut member).await?, 1, "the running member has its offset back");
     member.close().await?;
 
-    assert_eq!(undelete(&admin, "saved").await?, ["saved"]);
+    // The bucket outlasts a purge.
+    owner.admin().delete_topic(TOPIC).await?;
+    ensure!(other.admin().restores().purge_deleted(TOPIC).await.is_err(), "another manager of the name has purged it");
+    assert_eq!(owner.admin().restores().purge_deleted(TOPIC).await?.purged[0], TOPIC);
+    assert_eq!(undelete(&admin, "saved").await?[0], "saved");
     assert_eq!(admin.record("saved", 0, 0).await?.context("no record")?.value(), "order");
     cluster.finish().await
 }
@@ -113,7 +118,7 @@ async fn an_offset_that_is_stored_during_the_deletion_comes_back() -> anyhow::Re
         }
         anyhow::Ok(stored)
     };
-    let delete = async { anyhow::Ok(admin.delete_topic(TOPIC).await?) };
+    let delete = async { anyhow::Ok(admin.purge_topic(TOPIC).await?) };
     let (stored, ()) = tokio::try_join!(within(LIMIT, "the topic is gone", store_until_refused), delete)?;
 
     undelete(&client, "").await?;

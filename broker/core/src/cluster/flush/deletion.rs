@@ -5,6 +5,9 @@
 //!                               └─ refused ──▶ reopen
 //! ```
 //!
+//! From feature level 15 a topic goes into the trash first, where its replicas go on running. So [`upload_trashed`]
+//! only has to flush it afterwards.
+//!
 //! Invariant: the closure proves nothing, because a restarted or unreachable replica has no lease. A topic counts
 //! as uploaded only if a quorum of each Raft group has stopped without a record beyond the flush. Any acknowledged
 //! record is in the log of at least one replica of that quorum. And each shard must have stored the offsets that it had
@@ -85,6 +88,51 @@ pub(crate) async fn upload_and_delete(
         tracing::warn!(topic = %topic.name, cause, "a topic is deleted with records that may not be in the bucket");
     }
     Ok(())
+}
+
+/// Uploads the topics that have just gone into the trash, and then the groups' last offsets in them. So the bucket can
+/// bring them back after an early purge. A leader with a quorum has every record from before the deletion.
+#[boxed]
+pub(crate) async fn upload_trashed(node: &Arc<LocalNode>, family: &[Topic]) {
+    let is_restorable =
+        |id: TopicId| node.catalog.read(|catalog| catalog.deleted_topics().restorable().contains_key(&id));
+    let topics: Vec<&Topic> = family.iter().filter(|topic| is_restorable(topic.id)).collect();
+    let flushes: Vec<_> = topics.iter().map(|topic| flush_trashed(node, topic)).collect();
+    for (topic, result) in topics.iter().zip(futures::future::join_all(flushes).await) {
+        // The topic may be undeleted by now.
+        if let Err(cause) = result
+            && is_restorable(topic.id)
+        {
+            node.remote.flushes.incomplete.fetch_add(1, Relaxed);
+            tracing::warn!(topic = %topic.name, cause, "a topic is deleted with records that may not be in the bucket");
+        }
+    }
+}
+
+async fn flush_trashed(node: &Arc<LocalNode>, topic: &Topic) -> Result<(), String> {
+    // A leader that has yet to learn of the deletion would still take publishes.
+    let groups: Vec<GroupId> = topic.groups().collect();
+    let closure = Closure::begin(node, Some(topic.id), groups.iter().copied().collect());
+    let limits = Limits::while_closed(node, UPLOAD_TIMEOUT);
+    let mut flush = Flush::new(node, Some(topic.id), Some(&closure));
+    flush.require(&groups);
+    let _ = tokio::time::timeout(limits.total, flush.finish(limits.blocked)).await;
+
+    let gap = flush.gaps.values().next().map(|gap| gap.cause().to_owned());
+    let saved = match gap {
+        Some(cause) => Err(cause),
+        None => save_final_offsets(node, topic.id).await,
+    };
+    // A flush has no gap in a Raft group that is gone.
+    let is_purged = node.catalog.read(|catalog| catalog.topics().stored_by_id(topic.id).is_none());
+    closure.reopen().await;
+    saved?;
+    if is_purged {
+        return Err("the topic was purged during its last upload".to_owned());
+    }
+
+    let noted = node.catalog.submit(Command::Bucket(BucketCommand::NoteUploaded(topic.id))).await;
+    noted.map(drop).map_err(|refusal| refusal.message)
 }
 
 /// Remembers where a stopped replica's log ends, if the topic is deleted. Call this before the log is removed.

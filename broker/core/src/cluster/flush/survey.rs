@@ -179,7 +179,7 @@ fn find_obstacle(set: &PartitionSet) -> Option<String> {
 fn describe_final_offsets(node: &LocalNode, shard: &Shard, topic: TopicId, version: u64) -> GroupUploads {
     // The leadership is read first, so that the state has all that earlier terms have committed.
     let report = describe_backups(node, shard.group());
-    let is_saved = node.remote.flushes.backup_rounds(shard.group_id()).saved_topics.lock().contains(&topic);
+    let is_saved = node.remote.flushes.backup_rounds(shard.group_id()).saved_topics.lock().contains(&(topic, version));
     let machine = shard.read();
     let dropped = machine.final_offsets();
     let is_known = machine.topics().contains_key(&topic) || dropped.topics().any(|id| id == topic);

@@ -66,8 +66,10 @@ async fn step(local: &LocalNode, dead: NodeId) -> Result<(), String> {
         let running = set.replicas.iter().filter(|node| local.is_in_contact(**node));
         if has_leaders { local.leaders.leader(set.group).is_some() } else { running.count() * 2 > set.replicas.len() }
     };
-    let without_quorum =
-        local.catalog.read(|catalog| Some(catalog.placement().sets_on(dead).find(|set| !has_quorum(set))?.group));
+    let without_quorum = local.catalog.read(|catalog| {
+        let mut live = catalog.placement().sets_on(dead).filter(|set| !catalog.is_in_trash(set.group));
+        Some(live.find(|set| !has_quorum(set))?.group)
+    });
     if let Some(group) = without_quorum {
         return Err(format!("{} has no quorum without it: see docs/operating/RECOVERY.md", local.display_name(group)));
     }

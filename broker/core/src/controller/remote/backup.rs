@@ -280,7 +280,7 @@ impl Keeper<'_> {
     ///
     /// A deleted topic is restored from the last backup whose name has a version of the catalog from before the
     /// deletion. So a shard's backup keeps such a version until it has had the topic's final offsets.
-    fn copy(&self) -> (BackupName, Bytes, BTreeSet<TopicId>) {
+    fn copy(&self) -> (BackupName, Bytes, BTreeSet<(TopicId, u64)>) {
         let position = self.position();
         let saved_before = self.rounds().saved_topics.lock().clone();
         self.node.catalog.read(|catalog| {
@@ -293,7 +293,8 @@ impl Keeper<'_> {
             let deleted = catalog.deleted_topics();
             let deleted_at = |id: TopicId| deleted.version_of(id).filter(|_| deleted.restorable().contains_key(&id));
             let held = machine.topics().keys().copied().chain(dropped.topics());
-            let first_deletion = held.filter(|id| !saved_before.contains(id)).filter_map(deleted_at).min();
+            let unsaved = |id: TopicId| deleted_at(id).filter(|version| !saved_before.contains(&(id, *version)));
+            let first_deletion = held.filter_map(unsaved).min();
             let catalog_version = first_deletion.map_or(catalog.version(), |version| version.saturating_sub(1));
 
             // A shard may drop topics in another order than they were deleted. So an undelete may take this backup also
@@ -309,7 +310,7 @@ impl Keeper<'_> {
                 saved.add_failed_canaries(&machine);
             }
 
-            let saved_topics = dropped.topics().filter(|id| topics.by_id(*id).is_none()).collect();
+            let saved_topics = dropped.topics().filter_map(|id| Some((id, deleted.version_of(id)?))).collect();
             (BackupName { catalog_version, ..name }, saved.encode(), saved_topics)
         })
     }

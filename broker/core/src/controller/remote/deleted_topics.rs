@@ -14,7 +14,7 @@ use busbar_machine::{
     catalog::{BucketCommand, Catalog, Command, RestorableTopic},
     remote::ObjectId,
 };
-use busbar_proto::{TopicId, limits::TOPICS_MAX};
+use busbar_proto::{TopicId, TopicName, limits::TOPICS_MAX};
 use tokio::sync::watch;
 
 use super::{RemoteError, base::if_intact, delete_delay, history, jobs::Retries, longest_wait};
@@ -42,8 +42,54 @@ pub(crate) fn restorable_time(node: &LocalNode) -> Duration {
 }
 
 pub(crate) fn is_restorable(node: &LocalNode, topic: &RestorableTopic) -> bool {
-    let oldest_ms = node.clock.older_than(restorable_time(node).as_millis() as u64, Downtime::Counts);
-    topic.deleted_ms.is_none_or(|deleted_ms| deleted_ms >= oldest_ms)
+    topic.deleted_ms.is_none_or(|deleted_ms| !has_expired(node, deleted_ms))
+}
+
+/// Whether the time is over in which a topic that was deleted at `deleted_ms` can come back.
+pub(crate) fn has_expired(node: &LocalNode, deleted_ms: i64) -> bool {
+    deleted_ms < node.clock.older_than(restorable_time(node).as_millis() as u64, Downtime::Counts)
+}
+
+/// When that time ends.
+pub(crate) fn expiry_ms(node: &LocalNode, deleted_ms: i64) -> i64 {
+    deleted_ms.saturating_add(restorable_time(node).as_millis().try_into().unwrap_or(i64::MAX))
+}
+
+/// A deleted topic of this cluster that can come back.
+pub(crate) struct Undeletable<'a> {
+    pub(crate) id: TopicId,
+    pub(crate) name: &'a TopicName,
+    pub(crate) deleted_by: Option<&'a str>,
+    pub(crate) deleted_ms: i64,
+    /// Otherwise only the bucket has it.
+    pub(crate) is_in_trash: bool,
+}
+
+/// The topics that can be undeleted, without those that come back from the trash with an owner. With a `deleter`, only
+/// those that this principal has deleted.
+pub(crate) fn undeletable<'a>(
+    node: &'a LocalNode,
+    catalog: &'a Catalog,
+    deleter: Option<&'a str>,
+) -> impl Iterator<Item = Undeletable<'a>> {
+    let trash = catalog.topics().trash();
+    let trashed = trash.values().filter(|it| it.is_root()).map(|it| Undeletable {
+        id: it.topic.id,
+        name: &it.topic.name,
+        deleted_by: Some(it.deleted_by.as_str()),
+        deleted_ms: it.deleted_ms,
+        is_in_trash: true,
+    });
+    let purged = catalog.deleted_topics().restorable().iter().filter(move |(id, _)| !trash.contains_key(*id));
+    let purged = purged.map(move |(id, it)| Undeletable {
+        id: *id,
+        name: &it.description.name,
+        deleted_by: it.deleted_by.as_deref(),
+        deleted_ms: it.deleted_ms.unwrap_or_else(|| node.clock.unix_ms()),
+        is_in_trash: false,
+    });
+    let all = trashed.chain(purged);
+    all.filter(move |it| (deleter.is_none() || it.deleted_by == deleter) && !has_expired(node, it.deleted_ms))
 }
 
 /// Takes each expired topic through the steps in the module's header. `stored` is the catalog's last backup.
@@ -109,7 +155,9 @@ fn expired(node: &LocalNode, catalog: &Catalog, backed_up: u64) -> Vec<TopicId> 
     let excess = by_age.len().saturating_sub(KEPT_MAX);
     let is_kept = |id: &TopicId| deleted.restorable().get(id).is_some_and(|topic| is_restorable(node, topic));
     let ranked = by_age.into_iter().map(|(id, _)| id).enumerate();
-    ranked.filter(|(rank, id)| *rank < excess || !is_kept(id)).map(|(_, id)| id).collect()
+    let due = ranked.filter(|(rank, id)| *rank < excess || !is_kept(id)).map(|(_, id)| id);
+    // The replicas of a topic in the trash still use its objects.
+    due.filter(|id| !catalog.topics().trash().contains_key(id)).collect()
 }
 
 /// Empties the topic's directory. If the directory `was_emptied` before and is still empty, has the catalog forget the

@@ -137,7 +137,7 @@ impl ConflictController {
         let Difference { first_index, first_offset, end_offset } = at;
         let named = self.node.catalog.read(|catalog| {
             let found = catalog.placement().set(GroupId::new(group))?;
-            Some((catalog.topics().by_id(found.topic)?.name.to_string(), found.members().collect::<Vec<_>>()))
+            Some((catalog.topics().stored_by_id(found.topic)?.name.to_string(), found.members().collect::<Vec<_>>()))
         });
         let (topic, members) = named.unwrap_or_default();
 

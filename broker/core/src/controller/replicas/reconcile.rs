@@ -65,7 +65,13 @@ const GAP_STEP: Duration = Duration::from_millis(10);
 
 /// The groups that the catalog assigns to this node. It is updated in place: the allocator would reuse a large
 /// temporary copy for the mostly untouched queues of the next Raft core, which would keep all its pages resident.
-type Wanted = BTreeMap<GroupId, TopicConfig>;
+type Wanted = BTreeMap<GroupId, WantedState>;
+
+/// What an open replica follows of the catalog.
+struct WantedState {
+    config: TopicConfig,
+    is_in_trash: bool,
+}
 
 /// A replica that should be on this node.
 struct ReplicaSpec {
@@ -85,7 +91,7 @@ struct ReplicaSpec {
 impl ReplicaSpec {
     fn of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<Self> {
         let set = catalog.placement().set(group).filter(|set| set.involves(node))?;
-        let topic = catalog.topics().by_id(set.topic)?;
+        let topic = catalog.topics().stored_by_id(set.topic)?;
         Some(Self {
             group,
             topic: set.topic,
@@ -177,7 +183,11 @@ impl Reconciler {
     fn read_wanted(&self, wanted: &mut Wanted, after: GroupId) {
         self.node.catalog.read(|catalog| {
             let assigned = catalog.placement().sets_after(after).filter(|set| set.involves(self.node.id()));
-            wanted.extend(assigned.filter_map(|set| Some((set.group, catalog.topics().by_id(set.topic)?.config))));
+            for set in assigned {
+                let Some(topic) = catalog.topics().stored_by_id(set.topic) else { continue };
+                let is_in_trash = catalog.topics().trash().contains_key(&topic.id);
+                wanted.insert(set.group, WantedState { config: topic.config, is_in_trash });
+            }
         });
     }
 
@@ -206,9 +216,14 @@ impl Reconciler {
         // twice.
         let mut reserved = self.node.replicas.reservations();
         let mut missing = Vec::new();
-        for (&group, config) in wanted.range((Bound::Excluded(after), Bound::Unbounded)) {
+        for (&group, state) in wanted.range((Bound::Excluded(after), Bound::Unbounded)) {
             match self.node.replicas.get(group) {
-                Some(replica) => replica.reconfigure(*config),
+                Some(replica) => {
+                    replica.reconfigure(state.config);
+                    if let LocalReplica::Set(set) = &replica {
+                        set.set_in_trash(state.is_in_trash);
+                    }
+                }
                 None if self.may_open(group) && reserved.insert(group) => missing.push(group),
                 None => {}
             }
@@ -276,8 +291,10 @@ impl Reconciler {
     fn log_open_result(&self, spec: &ReplicaSpec, opened: Result<(), GroupError>) {
         let group = spec.group;
         let partition = spec.partitions[0];
-        let topic =
-            self.node.catalog.read(|catalog| catalog.topics().by_id(spec.topic).map(|topic| topic.name.to_string()));
+        let topic = self
+            .node
+            .catalog
+            .read(|catalog| catalog.topics().stored_by_id(spec.topic).map(|topic| topic.name.to_string()));
         let topic = topic.unwrap_or_default();
 
         match opened.map_err(|error| error.to_string()) {

@@ -24,10 +24,13 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Less than a call's time, so that one stalled Raft group does not hide the others' success.
 const STORE_TIMEOUT: Duration = CALL_TIMEOUT.saturating_sub(Duration::from_secs(1));
+/// How long a topic in the trash may hold up a transaction's end before it is purged. An election takes less.
+const TRASH_WAIT: Duration = Duration::from_secs(10);
 
 /// Returns when every participant has applied the marker. Cancel safe.
 pub(super) async fn deliver(node: &LocalNode, marker: Marker, mut unmarked: Vec<Participant>) {
     let mut delay = RETRY_DELAY_MIN;
+    let purge_at = node.clock.now() + TRASH_WAIT;
     loop {
         let by_leader = group_by(unmarked, |participant| leader_of(node, group_of(node, participant)?));
         let sends: Vec<_> = by_leader.into_iter().map(|(leader, all)| send(node, leader, marker, all)).collect();
@@ -42,6 +45,13 @@ pub(super) async fn deliver(node: &LocalNode, marker: Marker, mut unmarked: Vec<
             return;
         }
 
+        if node.clock.now() >= purge_at {
+            for participant in &unmarked {
+                if let Participant::Partition(key) = participant {
+                    node.catalog.trash.note_awaited(key.topic);
+                }
+            }
+        }
         tokio::time::sleep(delay).await;
         delay = RETRY_DELAY_MAX.min(delay * 2);
     }

@@ -108,6 +108,12 @@ impl Audit {
         );
     }
 
+    /// Records a change that the node has made without a request, and why.
+    pub(crate) fn own_change(&self, action: &str, resource: &str, cause: &str) {
+        self.counters.changes.fetch_add(1, Relaxed);
+        tracing::info!(target: TARGET, node = self.node.get(), action, resource, result = "ok", cause, "change");
+    }
+
     /// Runs a change and records it. If the future is dropped, the result is recorded as unknown.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use busbar_machine::catalog::{Access, Cleanup, DerivedTopic, Topic, TopicConfig}
 use busbar_proto::{Reason, Refusal, TopicId};
 
 use super::{Authorizer, authorizer::not_allowed};
-use crate::{config::SecurityMode, controller::remote::deleted_topics::is_restorable, service::RequestContext};
+use crate::{config::SecurityMode, controller::remote::deleted_topics::undeletable, service::RequestContext};
 
 /// Whether the caller may see a topic.
 pub(crate) fn is_visible(authorizer: &Authorizer, context: &RequestContext, topic: &str) -> bool {
@@ -28,13 +28,9 @@ pub(crate) fn deleted_topic(authorizer: &Authorizer, context: &RequestContext, n
     let node = &authorizer.node;
     let is_admin = authorizer.allows(context, Access::Admin);
     let can_undelete = node.catalog.read(|catalog| {
-        let mut deleted = catalog.deleted_topics().restorable().values();
+        let deleter = (!is_admin).then_some(context.caller.principal());
         catalog.topics().by_name(name).is_none()
-            && deleted.any(|topic| {
-                topic.description.name.as_str() == name
-                    && (is_admin || topic.deleted_by.as_deref() == Some(context.caller.principal()))
-                    && is_restorable(node, topic)
-            })
+            && undeletable(node, catalog, deleter).any(|topic| topic.name.as_str() == name)
     });
     can_undelete.then(|| {
         let advice = format!("it was deleted, and `busbar restore --deleted --topic {name}` brings it back");

@@ -93,6 +93,7 @@ impl<S: FetchSink> Subscription<'_, S> {
             tokio::select! {
                 biased;
                 refusal = unable_to_serve(replica.group().watch_leadership(), self.any_replica) => Err(refusal),
+                refusal = replica.set().wait_for_trash() => Err(refusal),
                 () = self.sink.closed() => Ok(()),
                 refusal = lagging(self.node, replica), if self.any_replica => Err(refusal),
                 () = self.report_log_starts(replica, start_offset, log_start), if reports_log_starts => Ok(()),

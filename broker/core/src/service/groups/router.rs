@@ -7,7 +7,7 @@ use busbar_proto::{GroupId, GroupName, NodeId, PartitionId, Reason, Refusal, Top
 
 use crate::{
     cluster::{
-        LocalNode,
+        LocalNode, shard_topics,
         shards::{self, led_shard},
     },
     groups::{
@@ -109,6 +109,12 @@ impl ShardRouter {
         H: Future<Output = Result<T, Refusal>>,
         E: Future<Output = Result<T, Refusal>>,
     {
+        let local_call = || async {
+            if let Ok(shard) = self.led_shard(name) {
+                Box::pin(shard_topics::show_undeleted(&self.node, &shard, name)).await?;
+            }
+            local_call().await
+        };
         if direct {
             return local_call().await;
         }

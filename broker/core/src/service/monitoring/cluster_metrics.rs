@@ -61,7 +61,7 @@ struct GroupSize {
 
 fn group_sizes(catalog: &Catalog) -> BTreeMap<GroupId, GroupSize> {
     let mut sizes = BTreeMap::new();
-    for set in catalog.placement().sets() {
+    for set in catalog.live_sets() {
         let is_moving = set.moving_to.is_some();
         sizes.insert(set.group, GroupSize { partitions: set.members().len(), replicas: set.replicas.len(), is_moving });
     }

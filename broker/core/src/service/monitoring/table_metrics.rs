@@ -8,6 +8,7 @@ use crate::{
     cluster::{
         LocalNode,
         table_usage::{self, Holder},
+        trash::PurgeCause,
     },
     telemetry::exposition::{Exposition, Labels},
 };
@@ -35,6 +36,13 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     out.counter("busbar_evicted_groups_total", help, node.metrics.evicted_groups.load(Relaxed));
     let replays = node.metrics.deleted_replays.load(Relaxed);
     out.counter("busbar_deleted_replays_total", "Replays that still waited when their group was deleted.", replays);
+
+    let trashed = node.catalog.read(|catalog| catalog.topics().trash().len());
+    out.gauge("busbar_trash_topics", "Deleted topics in the cluster that still have their replicas.", trashed);
+    let purges = PurgeCause::ALL.map(|it| (vec![("cause", it.label().to_owned())], node.catalog.trash.purges(it)));
+    let help = "Deleted topics that this node has purged without a request: at their `expiry`, or early for a `disk`, \
+                a `limit`, a `drain` or a `transaction`.";
+    out.counters("busbar_trash_purges_total", help, purges);
 }
 
 fn labels(holder: Holder, usage: &Usage) -> Labels {

@@ -34,7 +34,7 @@ use super::{WorkerKind, calls, clock, kind, leader::IDLE_TIME};
 use crate::{
     cluster::{
         LocalNode,
-        shard_topics::topic_updates,
+        shard_topics::{show_undeleted, topic_updates},
         shards::{leader_of, led_shard, locate},
     },
     groups::{Shard, failure_rate::Outcomes, shard::no_leader},
@@ -95,7 +95,10 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             take_turn(node, &group, key, twin, is_replay).await.map(Reply::Turn)
         }
         Call::ReportCanary { group, report } => record_canary(node, group, report).map(Reply::StableTopics),
-        Call::Describe(group) => describe(node, &group).await.map(Reply::Described),
+        Call::Describe(group) => {
+            show_undeleted(node, &*shard_of(node, &group)?, &group).await?;
+            describe(node, &group).await.map(Reply::Described)
+        }
         Call::Status { group, partitions } => {
             // The caller's catalog may be ahead. `turns::announce` relies on this wait.
             let knows_all =

@@ -166,7 +166,11 @@ impl Leader {
 
     async fn run(self, opener: Opener) {
         let why = match self.take_over(opener).await {
-            Ok(shard) => self.serve(shard).await,
+            Ok(shard) => tokio::select! {
+                biased;
+                refusal = self.handle.batches.replica.set().wait_for_trash() => refusal,
+                refusal = self.serve(shard) => refusal,
+            },
             Err(refusal) => refusal,
         };
         tracing::debug!(group = %self.queue.name, topic = %self.topic, partition = %self.handle.key.partition, %why, "closed a queue's partition");

@@ -6,6 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
+//! | `undelete` | brings topics back from the trash, which needs no bucket, and purges them |
 //! | `source` | finds the source, and the topics that are asked for |
 //! | `topics` | plans the topics |
 //! | `records` | pins a Raft group's manifest, and checks its objects |
@@ -25,6 +26,7 @@ mod settings;
 mod source;
 mod source_ends;
 mod topics;
+mod undelete;
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +47,10 @@ use crate::{
         placement::{wait_for_disks, wait_for_racks},
         storage_quotas::with_context,
     },
-    controller::remote::restore::source_dir,
+    controller::remote::{
+        deleted_topics::{expiry_ms, undeletable},
+        restore::source_dir,
+    },
 };
 
 type Report = ops::StartRestoreResponse;
@@ -91,6 +96,13 @@ impl RestoreHandler {
                 check_url(&this.node, &request.url)?;
             }
 
+            // An undelete from the trash does not wait for its turn, which another restore may hold for an hour.
+            let mut request = request;
+            let undeleted = this.undelete_from_trash(&context, &mut request, deleter.as_deref()).await?;
+            if !undeleted.topics.is_empty() && request.topics.is_empty() {
+                return Ok(undeleted);
+            }
+
             let turn = this.turn.clone().lock_owned().await;
             let (sender, result) = oneshot::channel();
             this.node.tasks.clone().spawn("restore", async move {
@@ -101,7 +113,12 @@ impl RestoreHandler {
                 let _ = sender.send(this.authorizer.audit().record(&context, "restore", &resource, restore).await);
                 drop(turn);
             });
-            result.await.unwrap_or_else(|_| Err(Refusal::new(Reason::ShuttingDown, "the node is stopping")))
+            let stopping = |_| Refusal::new(Reason::ShuttingDown, "the node is stopping");
+            let mut report: Report = result.await.map_err(stopping)??;
+            report.topics.extend(undeleted.topics);
+            report.topics.sort_by(|a, b| a.name.cmp(&b.name));
+            report.warnings.extend(undeleted.warnings);
+            Ok(report)
         })
     }
 
@@ -115,6 +132,7 @@ impl RestoreHandler {
             let has_deleted = |catalog: &Catalog| {
                 let mut deleted = catalog.deleted_topics().restorable().values();
                 deleted.any(|topic| topic.deleted_by.as_deref() == Some(principal))
+                    || catalog.topics().trash().values().any(|topic| topic.deleted_by == principal)
             };
             if self.node.catalog.read(has_deleted) && !self.authorizer.allows(context, Access::Admin) {
                 return Ok(Some(principal.to_owned()));
@@ -130,12 +148,20 @@ impl RestoreHandler {
         let catalog = self.node.catalog.read(Catalog::clone);
 
         let mut response = ops::ListRestoresResponse::default();
-        for (id, topic) in source::available(&self.node, &catalog, deleter.as_deref()) {
+        let mut owned = BTreeMap::<TopicId, Vec<String>>::new();
+        for trashed in catalog.topics().trash().values().filter(|trashed| !trashed.is_root()) {
+            owned.entry(trashed.deleted_with).or_default().push(trashed.topic.name.to_string());
+        }
+        for topic in undeletable(&self.node, &catalog, deleter.as_deref()) {
             let mut entry = ops::DeletedTopic::default();
-            entry.name = topic.description.name.to_string();
-            entry.id = id.to_string();
-            entry.deleted_by = topic.deleted_by.clone().unwrap_or_default();
-            entry.deleted_at_ms = topic.deleted_ms.unwrap_or_else(|| self.node.clock.unix_ms());
+            entry.name = topic.name.to_string();
+            entry.id = topic.id.to_string();
+            entry.deleted_by = topic.deleted_by.unwrap_or_default().to_owned();
+            entry.deleted_at_ms = topic.deleted_ms;
+            entry.expires_at_ms = expiry_ms(&self.node, topic.deleted_ms);
+            entry.in_trash = topic.is_in_trash;
+            entry.owned_topics = owned.remove(&topic.id).unwrap_or_default();
+            entry.owned_topics.sort();
             response.deleted.push(entry);
         }
         response.deleted.sort_by(|a, b| (&a.name, a.deleted_at_ms).cmp(&(&b.name, b.deleted_at_ms)));

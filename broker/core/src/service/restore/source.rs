@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Catalog, Companions, Origin, RestorableTopic, TopicDescription, TopicKind};
+use busbar_machine::catalog::{
+    Catalog, Companions, Link, Origin, RestorableTopic, Role, Tie, TopicDescription, TopicKind,
+};
 use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, TopicName, limits::TOPIC_NAME_BYTES_MAX, ops};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
@@ -143,6 +145,13 @@ impl Source {
     }
 }
 
+/// Whether a request is for deleted topics of this cluster, whose catalog is `own`.
+pub(super) fn is_own_undelete(node: &LocalNode, request: &ops::RestoreRequest, own: &Catalog) -> bool {
+    let is_own_url = request.url.is_empty() || node.config.remote.url.as_ref() == Some(&request.url);
+    let is_own_id = request.cluster_id.is_empty() || Some(request.cluster_id.as_str()) == own.incarnation();
+    request.deleted && is_own_url && is_own_id
+}
+
 async fn find_cluster(
     node: &LocalNode,
     request: &ops::RestoreRequest,
@@ -150,8 +159,7 @@ async fn find_cluster(
 ) -> Result<SourceCluster, Refusal> {
     let now_ms = node.clock.unix_ms();
     let wanted = Some(request.cluster_id.as_str()).filter(|id| !id.is_empty());
-    let is_own_url = request.url.is_empty() || node.config.remote.url.as_ref() == Some(&request.url);
-    if request.deleted && is_own_url && wanted.is_none_or(|id| Some(id) == own.incarnation()) {
+    if is_own_undelete(node, request, own) {
         return Ok(SourceCluster::own(node.remote_dir(), own.clone(), now_ms));
     }
 
@@ -287,7 +295,10 @@ fn deleted_companions(
         // A companion that was deleted before `origin` was not there at that moment, if that was long before or its
         // name is in use again.
         let was_gone = time_of(topic) < oldest_ms || catalog.topics().by_name(name).is_some();
-        if version_of(id) < version_of(origin) && was_gone {
+        // A copy deletes its journal when it is done.
+        let is_copy_journal = |link: &Link| link.role == Role::Journal && link.tie != Tie::Derived;
+        let was_done = catalog.topics().ownership().links_of(id).iter().any(is_copy_journal);
+        if version_of(id) < version_of(origin) && (was_gone || was_done) {
             continue;
         }
         if is_of_namesake(catalog, origin, id, topic) {
@@ -328,7 +339,7 @@ fn is_of_namesake(catalog: &Catalog, origin: TopicId, id: TopicId, topic: &Resto
 
 /// The deleted topics that can still be restored. This cluster's own expire after a time. Another cluster's are
 /// available for as long as its catalog lists them. With a `deleter`, only those that this principal has deleted.
-pub(super) fn available<'a>(
+fn available<'a>(
     node: &LocalNode,
     catalog: &'a Catalog,
     deleter: Option<&str>,
@@ -336,31 +347,45 @@ pub(super) fn available<'a>(
     let is_own = node.catalog.read(|own| own.incarnation() == catalog.incarnation());
     let all = catalog.deleted_topics().restorable().iter();
     let all = all.filter(move |(_, topic)| deleter.is_none() || topic.deleted_by.as_deref() == deleter);
-    all.filter(move |(_, topic)| !is_own || is_restorable(node, topic)).map(|(id, topic)| (*id, topic))
+    // What this cluster has in its trash comes back from there.
+    let is_gone = move |id: &TopicId| !catalog.topics().trash().contains_key(id);
+    all.filter(move |(id, topic)| !is_own || (is_gone(id) && is_restorable(node, topic)))
+        .map(|(id, topic)| (*id, topic))
 }
 
 fn find_deleted(node: &LocalNode, catalog: &Catalog, deleter: Option<&str>, name: &str) -> Result<TopicId, Refusal> {
     let mut found: Vec<_> = available(node, catalog, deleter).collect();
     found.retain(|(id, topic)| topic.description.name.as_str() == name || id.to_string() == name);
-    let shown = &name[..name.floor_char_boundary(TOPIC_NAME_BYTES_MAX)];
 
+    let time_of = |topic: &RestorableTopic| topic.deleted_ms.unwrap_or_else(|| node.clock.unix_ms());
     match found[..] {
         [(id, _)] => Ok(id),
-        [] => Err(ErrorCode::NotFound.refusal(format!(
-            "no deleted topic '{shown}' can be restored: that needs a backup and an administrator or the user who \
-             deleted it, and ends {} after the deletion",
-            humantime::format_duration(restorable_time(node))
-        ))),
-        _ => {
-            let now_ms = node.clock.unix_ms();
-            found.sort_by_key(|(_, topic)| topic.deleted_ms.unwrap_or(now_ms));
-            let choices = found.iter().take(20).map(|(id, topic)| {
-                let age_ms = now_ms.saturating_sub(topic.deleted_ms.unwrap_or(now_ms)).max(0).unsigned_abs();
-                format!("{id} (deleted {} ago)", humantime::format_duration(Duration::from_secs(age_ms / 1000)))
-            });
-            let choices = choices.collect::<Vec<_>>().join(", ");
-            let message = format!("several topics '{shown}' were deleted; name one by its id: {choices}");
-            Err(Refusal::new(Reason::InvalidArgument, message))
-        }
+        [] => Err(not_deleted(node, name)),
+        _ => Err(ambiguous(node, name, found.iter().map(|(id, topic)| (time_of(topic), *id)).collect())),
     }
+}
+
+/// The error for a name or an id that no deleted topic has.
+pub(super) fn not_deleted(node: &LocalNode, name: &str) -> Refusal {
+    let shown = &name[..name.floor_char_boundary(TOPIC_NAME_BYTES_MAX)];
+    ErrorCode::NotFound.refusal(format!(
+        "no deleted topic '{shown}' can be restored: that needs the trash or a backup, and an administrator or the user \
+         who deleted it, and ends {} after the deletion",
+        humantime::format_duration(restorable_time(node))
+    ))
+}
+
+/// The error for a name that several deleted topics have. `found` has the time of each deletion, and the topic.
+pub(super) fn ambiguous(node: &LocalNode, name: &str, mut found: Vec<(i64, TopicId)>) -> Refusal {
+    let now_ms = node.clock.unix_ms();
+    found.sort_unstable();
+    let choices = found.iter().take(20).map(|(deleted_ms, id)| {
+        let age_ms = now_ms.saturating_sub(*deleted_ms).max(0).unsigned_abs();
+        format!("{id} (deleted {} ago)", humantime::format_duration(Duration::from_secs(age_ms / 1000)))
+    });
+    let choices = choices.collect::<Vec<_>>().join(", ");
+    Refusal::new(
+        Reason::InvalidArgument,
+        format!("several topics '{name}' were deleted; name one by its id: {choices}"),
+    )
 }

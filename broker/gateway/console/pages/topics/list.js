@@ -13,6 +13,7 @@ import { createTable, rowLink } from "../../ui/table.js";
 import { isHeldBack, lagView } from "../traffic.js";
 import { openCreateTopic, retention } from "./settings.js";
 import { sizeText } from "./stored.js";
+import { trashCard } from "./trash.js";
 
 /**
  * @import { FlowGroup, FlowTopic, Topic } from "../../api/types.js"
@@ -48,6 +49,10 @@ export function topicsPage({ query }, signal) {
   const topics = new Poll(signal, 3000, () => api.topics(signal));
   const flow = new Poll(signal, 2000, () => api.flow({}, signal));
   const table = createTable({ label: "Topics", key: ({ name }) => name, columns: COLUMNS });
+  // Most users may not see the trash, and each denial is audited. So it is loaded only on request.
+  /** @type {ReturnType<typeof trashCard> | undefined} */
+  let trash;
+  const showTrash = () => (trash = trashCard(signal, () => topics.refresh()));
 
   /** @param {Topic[]} all */
   function content(all) {
@@ -69,8 +74,10 @@ export function topicsPage({ query }, signal) {
     pageHeader(
       { title: "Topics", summary: topics.value && summary(topics.value) },
       searchBox(state, "Find a topic"),
+      !trash && button("Show trash", showTrash),
       button([icon("add"), "Create topic"], openCreateTopic, { class: "primary" }),
     ),
+    trash?.(),
     h("div.card", loaded(topics, content)),
   ];
   return { title: "Topics", view };

@@ -4,7 +4,7 @@ import * as api from "../../api/calls.js";
 import { Problem } from "../../api/http.js";
 import { visible } from "../../lib/bytes.js";
 import { h } from "../../lib/dom.js";
-import { count, exactBytes, exactDuration, parseBytes, parseDuration, plural } from "../../lib/format.js";
+import { count, dateTime, exactBytes, exactDuration, parseBytes, parseDuration, plural } from "../../lib/format.js";
 import { navigate } from "../../lib/route.js";
 import { openDialog } from "../../ui/dialog.js";
 import { checkbox, input, labelled, select } from "../../ui/form.js";
@@ -192,27 +192,22 @@ export function openChangeTopic(topic, onChanged) {
  * @param {Topic} topic
  * @param {() => FlowGroup[]} groups Those that read the topic.
  */
-export function openDeleteTopic({ name, partitions, remote, backup_within_ms }, groups) {
+export function openDeleteTopic({ name, partitions }, groups) {
   const values = { name: "" };
-  const undo =
-    remote || backup_within_ms ? "For a limited time, it can be restored from the bucket." : "It can't be undone.";
   const body = () => [
-    h(
-      "p",
-      `This deletes all records in its ${plural(partitions, "partition")}. ${undo} Its producers and consumers will fail.`,
-    ),
+    h("p", `This deletes all records in its ${plural(partitions, "partition")}. Its producers and consumers will fail.`),
     groups()
       .map(({ group, lag, delayed }) => ({ group, unfinished: Number(lag) + Number(delayed ?? 0) }))
       .filter(({ unfinished }) => unfinished > 0)
       .map(({ group, unfinished }) =>
         notice("warning", `The group ${visible(group)} has not finished ${count(unfinished)} of the records.`),
       ),
-    h("p", "Its dead letters and replies stay, in their own topics."),
+    h("p", "From feature level 15 it stays in the trash for a time, with its dead letters and replies."),
     labelled("Type the topic's name to confirm", input(values, "name", { autofocus: true })),
   ];
   const run = async () => {
-    await api.deleteTopic(name);
-    toast(`Deleted the topic ${name}.`);
+    const { in_trash_until_ms: untilMs } = await api.deleteTopic(name);
+    toast(`Deleted the topic ${name}.${untilMs ? ` It is in the trash until ${dateTime(untilMs)}.` : ""}`);
     navigate(["topics"]);
   };
   const isReady = () => values.name === name;

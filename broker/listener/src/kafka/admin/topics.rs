@@ -235,6 +235,9 @@ async fn delete_one(call: &Call, wanted: &DeleteTopicState) -> Result<Topic, Fai
         // A policy depends on the topic.
         _ => Failure::of_topic_or(ErrorCode::POLICY_VIOLATION, refusal),
     };
+    // A request may name a topic and its dead letters, which have gone into the trash with it.
+    let is_named = |topic: &Topic| wanted.name.as_ref().map_or(topic.id == id, |name| topic.name.as_str() == name);
+    let found = found.or_else(|refusal| topics.deleted_with_owner(context, is_named).ok_or(refusal));
     let topic = found.map_err(failure)?;
     topics.delete_exactly(context, &topic).await.map_err(failure)?;
     Ok(topic)

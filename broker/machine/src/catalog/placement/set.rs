@@ -187,7 +187,7 @@ impl PlacedSet {
             ensure(self.moving_to.is_some() && self.move_id > 1, "first move of group", group)?;
         }
 
-        let Some(topic) = topics.by_id(self.topic) else { return ensure(false, "topic of group", group) };
+        let Some(topic) = topics.stored_by_id(self.topic) else { return ensure(false, "topic of group", group) };
 
         let may_share =
             topic.kind == TopicKind::Records && (level >= FeatureLevel::V5 || !topic.config.cleanup.compacts());

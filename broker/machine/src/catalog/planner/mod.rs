@@ -111,7 +111,7 @@ impl Layout {
         };
         let mut partitions = Vec::with_capacity(catalog.placement().sets().len());
 
-        for (topic, known) in catalog.topics().iter().enumerate() {
+        for (topic, known) in catalog.topics().iter_stored().enumerate() {
             partitions.extend(catalog.placement().sets_of(known).map(|known| LayoutPartition {
                 set: known.clone(),
                 topic,

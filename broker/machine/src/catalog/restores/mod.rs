@@ -118,7 +118,7 @@ impl Restores {
 
     /// Whether decoded restores satisfy the invariants.
     pub(super) fn is_valid(&self, topics: &Topics) -> bool {
-        self.origins.keys().all(|id| topics.by_id(*id).is_some())
+        self.origins.keys().all(|id| topics.stored_by_id(*id).is_some())
             && self.running.keys().all(|id| self.origins.contains_key(id))
             && topics.iter().all(|topic| topic.config.remote.is_restoring == self.running.contains_key(&topic.id))
     }
@@ -314,7 +314,7 @@ impl Catalog {
             config.remote.was_restored() && (is_renamed || deleted_name.is_none_or(|deleted_name| deleted_name == name))
         };
 
-        let existing = self.topics.iter().filter(|topic| may_descend(topic.id, &topic.name, &topic.config));
+        let existing = self.topics.iter_stored().filter(|topic| may_descend(topic.id, &topic.name, &topic.config));
         let mut readers: Vec<_> = existing.map(|topic| (topic.id, TopicDescription::of(topic))).collect();
 
         let deleted_at = self.deleted_topics.version_of(deleted);

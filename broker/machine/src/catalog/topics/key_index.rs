@@ -68,7 +68,8 @@ impl Topic {
 impl Topics {
     /// Gives each topic with a key index a new incarnation. Below feature level 14, `seed` is 0.
     pub(in crate::catalog) fn note_recovery(&mut self, survivor: NodeId, seed: u64) {
-        for topic in self.by_id.values_mut().filter(|topic| topic.config.key_index) {
+        let trashed = self.trash.values_mut().map(|trashed| &mut trashed.topic);
+        for topic in self.by_id.values_mut().chain(trashed).filter(|topic| topic.config.key_index) {
             let digest = Sha256::digest([topic.recoveries, survivor.get(), seed].map(u64::to_be_bytes).as_flattened());
             topic.recoveries = digest.iter().take(8).fold(0, |number, byte| (number << 8) | u64::from(*byte));
         }

@@ -3,6 +3,8 @@
 //! Rights on them follow from the topic's name, so the name's next owner could read them. A reuse of the name therefore
 //! *sets them aside*: they get a name that only administrators can use. They keep their ids, and so their records.
 //! An undelete brings them back, under the name that it gives the topic.
+//!
+//! From level 15 they go into the trash with their topic. Only one that has another owner is still left over.
 
 use std::{collections::BTreeSet, iter::successors, ops::Bound};
 
@@ -74,6 +76,23 @@ impl Topics {
         named.filter_map(|(_, id)| self.by_id(*id)).collect()
     }
 
+    /// A free name that only administrators can use, for the topic `id`, whose name `before` is derived from `origin`.
+    pub(super) fn set_aside_name(
+        &self,
+        version: u64,
+        origin: &str,
+        id: TopicId,
+        before: &TopicName,
+    ) -> Option<TopicName> {
+        let stem = &origin[..origin.floor_char_boundary(ORIGIN_BYTES_MAX)];
+        let suffix = before.as_str().strip_prefix(origin).unwrap_or_default();
+        // The version tells the generations of a name apart, and gives a journal the prefix of its dead letters.
+        let usual = format!("{SET_ASIDE_PREFIX}{version}.{stem}{suffix}");
+        let by_id = DerivedTopic::dead_letters_of(&format!("{SET_ASIDE_PREFIX}{id}"));
+        let mut names = [usual, by_id].into_iter().filter_map(|name| name.parse::<TopicName>().ok());
+        names.find(|name| self.by_name(name.as_str()).is_none())
+    }
+
     fn set_left_over_from(&mut self, id: TopicId, deleted: Option<TopicId>) {
         self.by_id.entry(id).and_modify(|topic| topic.left_over_from = deleted);
     }
@@ -143,13 +162,8 @@ impl Catalog {
 
         let leftovers = self.topics.leftovers_of(origin);
         let leftovers = Vec::from_iter(leftovers.into_iter().map(|topic| (topic.id, topic.name.clone())));
-        let stem = &origin[..origin.floor_char_boundary(ORIGIN_BYTES_MAX)];
         for (id, before) in leftovers {
-            // The version tells the generations of a name apart, and gives a journal the prefix of its dead letters.
-            let usual = format!("{SET_ASIDE_PREFIX}{}.{stem}{}", self.version, &before.as_str()[origin.len()..]);
-            let by_id = DerivedTopic::dead_letters_of(&format!("{SET_ASIDE_PREFIX}{id}"));
-            let mut names = [usual, by_id].into_iter().filter_map(|name| name.parse::<TopicName>().ok());
-            if let Some(name) = names.find(|name| self.topics.by_name(name.as_str()).is_none()) {
+            if let Some(name) = self.topics.set_aside_name(self.version, origin, id, &before) {
                 self.topics.rename(id, name);
             }
         }

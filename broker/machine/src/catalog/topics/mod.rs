@@ -15,6 +15,7 @@ mod remote;
 mod rename;
 mod times;
 mod topic;
+mod trash;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,6 +31,7 @@ pub use self::{
     rename::{NameChange, Rename, RenamedTopics},
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
+    trash::{Deletion, TrashCommand, Trashed},
 };
 pub(super) use self::{ownership::Spare, properties::bytes as property_bytes};
 use super::{Applied, Changed, FeatureLevel, Outcome, PlacedSet, Room, Unchanged, ensure, refusal};
@@ -53,6 +55,8 @@ const DELETED_TOPICS_KEPT: usize = 1_000;
 pub struct Topics {
     by_id: BTreeMap<TopicId, Topic>,
     ids: BTreeMap<TopicName, TopicId>,
+    /// The deleted topics that still have their replicas. They are in none of the other fields.
+    trash: BTreeMap<TopicId, Trashed>,
     /// Ids of the most recently deleted topics, oldest first.
     deleted: VecDeque<TopicId>,
     pub(super) companions: Companions,
@@ -166,7 +170,11 @@ impl Topics {
     }
 
     /// The topics of a snapshot. They have no partitions until [`Self::restore_partitions`].
-    pub(super) fn restore(topics: Vec<Topic>, deleted: VecDeque<TopicId>) -> Result<Self, DecodeError> {
+    pub(super) fn restore(
+        topics: Vec<Topic>,
+        trashed: Vec<Trashed>,
+        deleted: VecDeque<TopicId>,
+    ) -> Result<Self, DecodeError> {
         let mut by_id = BTreeMap::new();
         let mut ids = BTreeMap::new();
         for topic in topics {
@@ -179,9 +187,18 @@ impl Topics {
             ensure(by_id.insert(id, topic).is_none(), "topic id", id)?;
         }
 
-        let are_gone = deleted.iter().all(|id| !by_id.contains_key(id));
+        let mut trash = BTreeMap::new();
+        for trashed in trashed {
+            let Topic { id, config, .. } = trashed.topic;
+            ensure(config.replicas > 0 && config.validate().is_ok(), "configuration of deleted topic", id)?;
+            ensure(!by_id.contains_key(&id) && trash.insert(id, trashed).is_none(), "topic id", id)?;
+        }
+        let have_roots = trash.values().all(|it: &Trashed| trash.get(&it.deleted_with).is_some_and(Trashed::is_root));
+        ensure(have_roots, "trash", "a topic lacks the one that it was deleted with")?;
+
+        let are_gone = deleted.iter().all(|id| !by_id.contains_key(id) && !trash.contains_key(id));
         ensure(are_gone && deleted.len() <= DELETED_TOPICS_KEPT, "deleted topics", deleted.len())?;
-        Ok(Self { by_id, ids, deleted, ..Self::default() })
+        Ok(Self { by_id, ids, trash, deleted, ..Self::default() })
     }
 
     /// Rebuilds each topic's list of Raft groups from a snapshot's *sets*: the partitions that share a group.
@@ -200,7 +217,7 @@ impl Topics {
             }
         }
 
-        for topic in self.by_id.values_mut() {
+        for topic in self.by_id.values_mut().chain(self.trash.values_mut().map(|trashed| &mut trashed.topic)) {
             let mut partitions = by_topic.remove(&topic.id).unwrap_or_default();
             partitions.sort_unstable();
 
@@ -303,10 +320,7 @@ impl Topics {
     }
 
     pub(super) fn remove(&mut self, id: TopicId) {
-        if let Some(topic) = self.by_id.remove(&id) {
-            self.ids.remove(&topic.name);
-            self.subtract(&topic);
-        }
+        self.take_out(id);
         self.deleted.push_back(id);
         if self.deleted.len() > DELETED_TOPICS_KEPT {
             self.deleted.pop_front();
@@ -385,6 +399,14 @@ impl Topics {
         self.by_id.entry(id).and_modify(|topic| topic.changes.record(number));
     }
 
+    /// Undoes [`Self::store`].
+    fn take_out(&mut self, id: TopicId) -> Option<Topic> {
+        let topic = self.by_id.remove(&id)?;
+        self.ids.remove(&topic.name);
+        self.subtract(&topic);
+        Some(topic)
+    }
+
     fn subtract(&mut self, topic: &Topic) {
         self.partition_count -= topic.partitions.len();
         self.property_bytes -= properties::bytes(&topic.properties);
@@ -410,7 +432,7 @@ impl Topics {
 
     fn check_new(&self, name: &TopicName, id: TopicId, partitions: u32, room: Room) -> Result<(), Refusal> {
         // A delayed duplicate of the command must not recreate a deleted topic.
-        if self.deleted.contains(&id) {
+        if self.deleted.contains(&id) || self.trash.contains_key(&id) {
             let message = format!("topic '{name}' was already created and then deleted: create it again");
             return Err(refusal(Reason::UnknownTopic, message));
         }

@@ -42,7 +42,11 @@ async fn one_node(buckets: &Arc<MemoryBuckets>) -> Site {
 
 /// Three nodes, whose bucket lacks the second of two records.
 async fn three_nodes() -> TestCluster {
-    let cluster = TestCluster::start_with(remote(Cleanup::Delete), upload_only_in_flushes).await;
+    three_nodes_with(upload_only_in_flushes).await
+}
+
+async fn three_nodes_with(configure: fn(&mut Config)) -> TestCluster {
+    let cluster = TestCluster::start_with(remote(Cleanup::Delete), configure).await;
     let cluster = cluster.with_three_voters().await;
     for broker in cluster.brokers() {
         let knows_all = || cluster.brokers().all(|other| broker.node().is_in_contact(other.node().id()));
@@ -71,7 +75,7 @@ async fn wait_for_obstacle(broker: &Broker, cause: &str) -> ops::PendingUpload {
 }
 
 async fn delete(broker: &Broker, topic: String) -> Result<(), Refusal> {
-    broker.topics.delete(&CONTEXT, topic).await
+    broker.topics.purge(&CONTEXT, topic).await.map(drop)
 }
 
 async fn publish_once(replica: &Replica) -> PublishResult {
@@ -174,7 +178,12 @@ async fn a_refused_deletion_reopens_the_topic_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_stays_closed_under_a_new_leader_and_reopens_when_the_deleting_node_is_lost() {
-    let cluster = three_nodes().await;
+    // With a trash, the topic is deleted before it is closed.
+    let at_level_14 = |config: &mut Config| {
+        upload_only_in_flushes(config);
+        config.cluster.feature_level_max = Some(14);
+    };
+    let cluster = three_nodes_with(at_level_14).await;
     let bucket = cluster.disks[0].buckets.bucket(FIRST);
     *bucket.is_down.lock() = true;
     let leader = cluster.preferred();

@@ -32,8 +32,9 @@ pub(super) async fn undelete(site: &Site, name: &str) -> Result<ops::StartRestor
     .await
 }
 
-pub(super) async fn delete(site: &Site, name: &str) {
-    site.node.broker().topics.delete(&CONTEXT, name.to_owned()).await.unwrap();
+/// Deletes a topic so that only the bucket has it.
+pub(super) async fn purge(site: &Site, name: &str) {
+    site.node.broker().topics.purge(&CONTEXT, name.to_owned()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,8 +48,8 @@ async fn a_deletion_uploads_the_last_records_and_a_restore_tells_if_it_has_not()
         site.publish(name, 3).await;
         records.push(site.records(name).await);
     }
-    delete(&site, "orders.dlq").await;
-    delete(&site, "orders").await;
+    purge(&site, "orders.dlq").await;
+    purge(&site, "orders").await;
     assert!(undelete(&site, "orders").await.unwrap().is_complete);
     assert_eq!([site.records("orders").await, site.records("orders.dlq").await], records[..]);
 
@@ -87,7 +88,7 @@ async fn a_deleted_topic_is_restored_with_its_offsets_until_its_time_is_over() {
     let site = source(&buckets).await.restart(|config| config.remote.delete_delay_ms = Millis::new(100)).await;
     let records = site.records("plain").await;
     let first_id = site.topic("plain").id.to_string();
-    delete(&site, "plain").await;
+    purge(&site, "plain").await;
     // An application creates it again, and the backups with its offsets become old.
     site.create("plain", 1, remote(Cleanup::Delete)).await;
     for offset in 1..4 {
@@ -95,7 +96,7 @@ async fn a_deleted_topic_is_restored_with_its_offsets_until_its_time_is_over() {
         site.wait_for_backup().await;
     }
     assert!(undelete(&site, "plain").await.unwrap_err().message.contains("another topic of that name"));
-    delete(&site, "plain").await;
+    purge(&site, "plain").await;
     assert!(undelete(&site, "plain").await.unwrap_err().message.contains(&first_id));
     assert!(undelete(&site, &first_id).await.unwrap().is_complete);
     assert_eq!(site.records("plain").await, records);
@@ -198,7 +199,7 @@ async fn a_repeated_restore_names_what_the_first_one_lacked_until_the_topic_is_d
     }
     assert!(second.offsets().is_empty());
 
-    delete(&second, "orders").await;
+    purge(&second, "orders").await;
     for _ in 0..2 {
         assert!(second.restore(FIRST, &[]).await.is_complete);
     }

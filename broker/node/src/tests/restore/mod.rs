@@ -6,6 +6,7 @@ mod flush;
 mod mishaps;
 mod relations;
 mod site;
+mod trash;
 
 use std::{collections::BTreeMap, sync::Arc};
 

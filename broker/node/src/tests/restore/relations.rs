@@ -10,7 +10,7 @@ use busbar_proto::TopicId;
 
 use super::{
     FIRST, SECOND, Site, hide_records,
-    mishaps::{delete, restore_with, undelete},
+    mishaps::{purge, restore_with, undelete},
     remote,
 };
 use crate::tests::{CONTEXT, until};
@@ -58,8 +58,8 @@ async fn companions_and_earlier_ids_follow_a_topic_through_a_restore_and_an_unde
     second.wait_for_backup().await;
     let second_id = second.topic("failed").id;
     let letters = second.records("failed").await;
-    for name in names {
-        delete(&second, name).await;
+    for name in ["failed.replays", "failed", "jobs"] {
+        purge(&second, name).await;
     }
 
     assert_eq!(undelete(&second, "jobs").await.unwrap().topics.len(), 3);
@@ -110,8 +110,8 @@ async fn objects_stay_while_a_topic_that_was_deleted_again_needs_them() {
     let records = site.records("orders").await;
     let first_id = site.topic("orders").id;
     let control_id = site.topic("control").id;
-    delete(&site, "orders").await;
-    delete(&site, "control").await;
+    purge(&site, "orders").await;
+    purge(&site, "control").await;
 
     // The undeleted topic can't copy the hidden objects, so its manifest keeps naming the first directory.
     let show_records = hide_records(&buckets, FIRST);
@@ -146,9 +146,7 @@ async fn a_replay_topic_is_undeleted_with_its_origin() {
         site.create(name, 1, remote(Cleanup::Delete)).await;
         site.publish(name, 2).await;
     }
-    for name in names {
-        delete(&site, name).await;
-    }
+    purge(&site, "jobs").await;
 
     let report = undelete(&site, "jobs").await.unwrap();
     assert_eq!(report.topics.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), names);
@@ -177,7 +175,7 @@ async fn a_replay_topic_is_uploaded_and_restored_with_its_origin() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undelete_brings_back_what_was_set_aside_and_takes_no_dead_letters_of_a_later_owner() {
     for later_deletions in [["jobs", "jobs.dlq"], ["jobs.dlq", "jobs"]] {
-        let site = Site::start(&Arc::default(), Some(FIRST), 1).await;
+        let site = Site::start_at_level_14(&Arc::default(), FIRST).await;
         let create_both = async || {
             for name in ["jobs", "jobs.dlq"] {
                 site.create(name, 1, remote(Cleanup::Delete)).await;
@@ -187,10 +185,10 @@ async fn an_undelete_brings_back_what_was_set_aside_and_takes_no_dead_letters_of
         create_both().await;
         let first_id = site.topic("jobs").id;
         let letters_id = site.topic("jobs.dlq").id;
-        delete(&site, "jobs").await;
+        purge(&site, "jobs").await;
         create_both().await;
         for name in later_deletions {
-            delete(&site, name).await;
+            purge(&site, name).await;
         }
 
         let report = undelete(&site, &first_id.to_string()).await.unwrap();
@@ -203,14 +201,14 @@ async fn an_undelete_brings_back_what_was_set_aside_and_takes_no_dead_letters_of
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undelete_under_another_name_brings_the_dead_letters_and_replays() {
-    let site = Site::start(&Arc::default(), Some(FIRST), 1).await;
+    let site = Site::start_at_level_14(&Arc::default(), FIRST).await;
     for name in ["jobs", "jobs.dlq", "jobs.for-group.g.replay"] {
         site.create(name, 1, remote(Cleanup::Delete)).await;
         site.publish(name, 2).await;
     }
     let replays_id = site.topic("jobs.for-group.g.replay").id;
-    delete(&site, "jobs").await;
-    delete(&site, "jobs.dlq").await;
+    purge(&site, "jobs").await;
+    purge(&site, "jobs.dlq").await;
     site.create("jobs", 1, remote(Cleanup::Delete)).await;
 
     let restore = restore_with(&site, |request| {

@@ -25,7 +25,10 @@ use super::{
     led_group::{LedGroup, unexpected},
 };
 use crate::{
-    cluster::{read_barrier::ReadWait, shard_topics::topic_updates},
+    cluster::{
+        read_barrier::ReadWait,
+        shard_topics::{show_undeleted, topic_updates},
+    },
     controller::transactions::handover,
     groups::shard::no_leader,
     service::{
@@ -335,6 +338,7 @@ pub async fn fetch(
     if let Some(wanted) = &wanted {
         require_restored(&led, wanted)?;
     }
+    show_undeleted(&groups.node, &led.shard, &led.name).await?;
     if require_stable {
         led.shard.read_barrier().await?;
     }

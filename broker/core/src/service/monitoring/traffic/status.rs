@@ -90,6 +90,9 @@ fn held_back(node: &LocalNode) -> ops::PartitionList {
     let now_ms = node.clock.unix_ms();
     let mut list = ops::PartitionList::default();
     for set in node.replicas.sets().iter().filter(|set| stored::is_led(node, set)) {
+        if node.catalog.read(|catalog| catalog.is_in_trash(set.group_id())) {
+            continue;
+        }
         let slow = stored::held_back(set, now_ms).into_iter().filter(|(_, age_ms)| *age_ms >= HELD_BACK_MS_MIN);
         for (partition, _) in slow {
             list.count += 1;
@@ -181,7 +184,7 @@ fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
 
 fn partition_list<'a>(catalog: &Catalog, sets: impl Iterator<Item = &'a PlacedSet>) -> ops::PartitionList {
     let mut list = ops::PartitionList::default();
-    for set in sets {
+    for set in sets.filter(|set| !catalog.is_in_trash(set.group)) {
         list.count += count(set.members().len());
         let named = set.members().take(PARTITIONS_NAMED_MAX - list.first.len());
         list.first.extend(named.map(|number| format!("{}/{number}", topic_name(catalog, set))));
@@ -190,7 +193,7 @@ fn partition_list<'a>(catalog: &Catalog, sets: impl Iterator<Item = &'a PlacedSe
 }
 
 fn topic_name<'a>(catalog: &'a Catalog, partition: &PlacedSet) -> &'a str {
-    catalog.topics().by_id(partition.topic).map_or("", |topic| topic.name.as_str())
+    catalog.topics().by_id(partition.topic).map_or("(deleted)", |topic| topic.name.as_str())
 }
 
 #[cfg(test)]

@@ -1,0 +1,229 @@
+//! The trash in the catalog, and the offsets that a shard hides meanwhile.
+
+use busbar_machine::{
+    catalog::{Catalog, Command, Deletion, FeatureLevel, TopicConfig, TrashCommand},
+    group::{
+        self, Committed, GroupShard, HeldClaim, PartitionKey, PendingCommand, Staging, TopicInfo, TopicView,
+        kafka::{Change, Committer, Identity, KafkaCommand, OffsetEntry},
+        queue::{self, QueueCommand, QueueCommit, Totals},
+    },
+    transaction::{self, TransactionRef, TransactionSerial},
+};
+use busbar_proto::{CommitNumber, GroupName, NodeId, Offset, PartitionId, Reason, TopicId};
+
+const NODE: NodeId = NodeId::new(1);
+const KEY: PartitionKey = PartitionKey { topic: id(1), partition: PartitionId::new(0) };
+
+const fn id(number: u8) -> TopicId {
+    TopicId::from_bytes([number; 16])
+}
+
+/// Also checks that the command and the state survive their encodings.
+fn run(catalog: &mut Catalog, command: Command) -> Result<(), Reason> {
+    let outcome = catalog.apply(Command::decode(&command.encode()).unwrap());
+    assert_eq!(Catalog::decode(&catalog.encode()).as_ref(), Ok(&*catalog));
+    outcome.into_result().map(drop).map_err(|refusal| refusal.reason)
+}
+
+fn raise(catalog: &mut Catalog, level: FeatureLevel) {
+    run(catalog, Command::RaiseFeatureLevel { level, nodes: vec![NODE] }).unwrap();
+}
+
+/// One node, with topics whose ids count from 1.
+fn cluster(level: FeatureLevel, names: &[&str]) -> Catalog {
+    let mut catalog = Catalog::new();
+    let register = Command::RegisterNode { node: Some(NODE), address: "a:1".into(), peer_address: "a:2".into() };
+    run(&mut catalog, register).unwrap();
+    raise(&mut catalog, level);
+    for (number, name) in (1..).zip(names) {
+        create(&mut catalog, name, number, 99).unwrap();
+    }
+    catalog
+}
+
+fn create(catalog: &mut Catalog, name: &str, number: u8, replicas_max: u32) -> Result<(), Reason> {
+    let create = Command::CreateTopic {
+        name: name.to_owned(),
+        id: id(number),
+        partitions: 1,
+        config: TopicConfig::default(),
+        unreachable: Vec::new(),
+        node_replicas_max: Some(replicas_max),
+        properties: Default::default(),
+        assignments: Vec::new(),
+        raft_groups: None,
+    };
+    run(catalog, create)
+}
+
+fn deletion(name: &str, topic: u8, number: u64) -> Deletion {
+    Deletion { name: name.to_owned(), id: id(topic), number, principal: "ann".into(), now_ms: 7, spared: Vec::new() }
+}
+
+/// Returns the deletion's version.
+fn delete(catalog: &mut Catalog, deletion: Deletion) -> u64 {
+    run(catalog, Command::Trash(TrashCommand::Delete(deletion))).unwrap();
+    catalog.version()
+}
+
+fn undelete(catalog: &mut Catalog, version: u64, name: &str) -> Result<(), Reason> {
+    run(catalog, Command::Trash(TrashCommand::Undelete { id: id(1), version, name: name.to_owned() }))
+}
+
+fn purge(catalog: &mut Catalog, version: u64, set_aside: &[TopicId]) -> Result<(), Reason> {
+    run(catalog, Command::Trash(TrashCommand::Purge { id: id(1), version, set_aside: set_aside.to_vec() }))
+}
+
+fn names(catalog: &Catalog) -> Vec<&str> {
+    catalog.topics().iter().map(|topic| topic.name.as_str()).collect()
+}
+
+#[test]
+fn a_topic_leaves_and_returns_with_what_it_owns_and_keeps_its_replicas() {
+    let mut catalog = cluster(FeatureLevel::V15, &["t", "t.dlq", "t.dlq.replays", "t.replies", "t.other"]);
+    let placement = catalog.placement().clone();
+    let version = delete(&mut catalog, Deletion { spared: vec![id(4)], ..deletion("t", 1, 1) });
+    assert_eq!(names(&catalog), ["t.other", "t.replies"]);
+    assert_eq!(catalog.topics().by_id(id(2)), None);
+    assert_eq!(catalog.placement(), &placement);
+    assert_eq!(create(&mut catalog, "t", 1, 99), Err(Reason::UnknownTopic), "a late retry of its creation");
+
+    create(&mut catalog, "t", 9, 99).unwrap();
+    assert!(!catalog.topics().moving_with(id(9)).contains(&id(2)), "the new topic has the old dead letters");
+    assert_eq!(undelete(&mut catalog, version, "t"), Err(Reason::TopicExists));
+    undelete(&mut catalog, version, "old").unwrap();
+    assert_eq!(names(&catalog), ["old", "old.dlq", "old.dlq.replays", "t", "t.other", "t.replies"]);
+    assert_eq!(catalog.topics().moving_with(id(1)), [id(2), id(3)]);
+}
+
+#[test]
+fn late_commands_undo_no_later_one() {
+    let mut catalog = cluster(FeatureLevel::V15, &["t"]);
+    let first = delete(&mut catalog, deletion("t", 1, 1));
+    undelete(&mut catalog, first, "t").unwrap();
+    delete(&mut catalog, deletion("t", 1, 1));
+    assert_eq!(purge(&mut catalog, first, &[]), Err(Reason::FailedPrecondition));
+    assert_eq!(names(&catalog), ["t"]);
+
+    let second = delete(&mut catalog, deletion("t", 1, 2));
+    assert_eq!(undelete(&mut catalog, first, "t"), Err(Reason::UnknownTopic));
+    assert_eq!(purge(&mut catalog, first, &[]), Err(Reason::FailedPrecondition));
+    for _ in 0..2 {
+        purge(&mut catalog, second, &[]).unwrap();
+    }
+    assert_eq!(catalog.placement().sets().len(), 0);
+}
+
+#[test]
+fn the_trash_blocks_no_creation_and_the_oldest_is_beyond_the_limit() {
+    let mut catalog = cluster(FeatureLevel::V15, &["t-1", "t-2"]);
+    assert_eq!(create(&mut catalog, "t-3", 3, 2), Err(Reason::LimitReached));
+    delete(&mut catalog, deletion("t-2", 2, 1));
+    delete(&mut catalog, deletion("t-1", 1, 1));
+    assert_eq!(catalog.trash_beyond_limits(2), []);
+
+    create(&mut catalog, "t-3", 3, 2).unwrap();
+    assert_eq!(catalog.trash_beyond_limits(2), [id(2)]);
+    create(&mut catalog, "t-4", 4, 2).unwrap();
+    assert_eq!(catalog.trash_beyond_limits(2), [id(2), id(1)]);
+}
+
+#[test]
+fn neither_a_purge_nor_level_14_leaves_dead_letters_to_the_next_topic_of_the_name() {
+    let mut purged = cluster(FeatureLevel::V15, &["t", "t.dlq"]);
+    let version = delete(&mut purged, deletion("t", 1, 1));
+    purge(&mut purged, version, &[id(2)]).unwrap();
+
+    let mut upgraded = cluster(FeatureLevel::V14, &["t", "t.dlq"]);
+    run(&mut upgraded, Command::DeleteTopic { name: "t".to_owned(), id: None }).unwrap();
+    raise(&mut upgraded, FeatureLevel::V15);
+    assert!(upgraded.topics().closed_leftovers().contains("t.dlq"));
+
+    for mut catalog in [purged, upgraded] {
+        create(&mut catalog, "t", 9, 99).unwrap();
+        let letters = catalog.topics().by_id(id(2)).unwrap();
+        assert!(letters.name.as_str().starts_with("__set-aside."), "{letters:?}");
+        assert!(catalog.hides_from_patterns(letters));
+        assert_eq!(catalog.topics().moving_with(id(9)), []);
+    }
+}
+
+fn apply(shard: &mut GroupShard, command: group::Command) -> group::Outcome {
+    let outcome = shard.apply(group::Command::decode(&command.encode()).unwrap());
+    assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&*shard));
+    outcome.into_result().unwrap()
+}
+
+fn view(catalog_version: u64, topic: u8, name: &str) -> TopicView {
+    let known = vec![TopicInfo { id: id(topic), name: name.parse().unwrap(), partitions: 1 }];
+    TopicView { catalog_version, known, gone: Vec::new() }
+}
+
+fn without_topic(catalog_version: u64) -> group::Command {
+    group::Command::UpdateTopics(TopicView { catalog_version, known: Vec::new(), gone: vec![KEY.topic] })
+}
+
+fn reader() -> GroupName {
+    "g".parse().unwrap()
+}
+
+#[test]
+fn a_queue_gets_its_state_and_its_totals_back_until_the_topic_is_purged() {
+    let mut shard = GroupShard::new();
+    let _ = apply(&mut shard, group::Command::RaiseToLevel15);
+    let _ = apply(&mut shard, group::Command::RaiseToLevel14);
+    let change =
+        |change| group::Command::Queue(Box::new(QueueCommand { now_ms: 5, topics: Some(view(1, 1, "t")), change }));
+    let claimed = apply(&mut shard, change(queue::Change::Claim { group: reader(), key: KEY, start: Offset::new(0) }));
+    let group::Outcome::Queue(queue::Reply::Claimed(claimed)) = claimed else { panic!("{claimed:?}") };
+    let commit = QueueCommit {
+        group: reader(),
+        held: HeldClaim { key: KEY, claim: claimed.claim },
+        number: CommitNumber::new(1),
+        committed: Some(Committed { offset: Offset::new(4), state: "state".into(), record_time_ms: 9 }),
+        totals: Totals { dead_letters: 2, dropped: 1 },
+    };
+    let _ = apply(&mut shard, change(queue::Change::Commit(vec![commit])));
+    let before = shard.group(&reader()).unwrap().clone();
+
+    // A new topic of the name replaces the old one, which no view has called gone.
+    let _ = apply(&mut shard, group::Command::UpdateTopics(view(2, 2, "t")));
+    assert!(shard.group(&reader()).unwrap().partitions().is_empty());
+    assert_eq!(shard.empty_before(i64::MAX).count(), 0, "the group would expire");
+
+    let _ = apply(&mut shard, group::Command::UpdateTopics(view(3, 1, "old")));
+    let after = shard.group(&reader()).unwrap();
+    assert_eq!(after.partitions(), before.partitions());
+    assert_eq!(after.queue(), before.queue());
+    assert_eq!(shard.final_offsets().topics().count(), 0, "a backup would have outdated offsets");
+
+    let _ = apply(&mut shard, without_topic(4));
+    let _ = apply(&mut shard, group::Command::ForgetTopics(vec![KEY.topic]));
+    assert_eq!(shard.empty_before(i64::MAX).count(), 1);
+}
+
+#[test]
+fn a_transaction_that_ends_during_the_deletion_reaches_the_hidden_offsets() {
+    for (outcome, want) in [(transaction::Outcome::Commit, Some(4)), (transaction::Outcome::Abort, None)] {
+        let mut shard = GroupShard::new();
+        let _ = apply(&mut shard, group::Command::RaiseToLevel15);
+        let transaction = TransactionRef { shard: PartitionId::new(0), serial: TransactionSerial::new(1) };
+        let committer = Committer { identity: Identity::default(), generation: -1, has_epoch: false };
+        let entries = vec![OffsetEntry { key: KEY, offset: Some(Offset::new(4)), metadata: None }];
+        let change = Change::Commit { committer, entries };
+        let command = KafkaCommand { group: reader(), now_ms: 5, topics: Some(view(1, 1, "t")), change };
+        let stage = PendingCommand::StageKafka { staging: Staging { transaction, asked_at: 0 }, command };
+        let _ = apply(&mut shard, group::Command::Pending(Box::new(stage)));
+
+        let _ = apply(&mut shard, without_topic(2));
+        let mark = PendingCommand::Mark { group: reader(), transaction, outcome };
+        let _ = apply(&mut shard, group::Command::Pending(Box::new(mark)));
+        assert!(shard.group(&reader()).unwrap().partitions().is_empty());
+
+        let _ = apply(&mut shard, group::Command::UpdateTopics(view(3, 1, "t")));
+        let group = shard.group(&reader()).unwrap();
+        let committed = group.partitions().get(&KEY).and_then(|position| position.committed.as_ref());
+        assert_eq!(committed.map(|committed| committed.offset.get()), want);
+        assert_eq!(group.pending().count(), 0);
+    }
+}
