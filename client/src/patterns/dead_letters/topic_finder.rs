@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_proto::{
     Reason, TopicId, TopicName,
-    derived::{ReplayTopic, origin_of_dead_letters},
+    derived::ReplayTopic,
 };
 use futures::future::BoxFuture;
 
@@ -24,6 +24,8 @@ use crate::{
 
 /// A publisher of dead letters chooses the ids in them, so only this many results are remembered.
 const RESULTS_MAX: usize = 1024;
+/// Only this many owners of a shared dead-letter topic are asked for their lineage.
+const OWNERS_MAX: usize = 64;
 
 /// What has become of a topic.
 #[derive(Clone, Debug)]
@@ -43,13 +45,16 @@ pub(super) struct TopicFinder {
     dead_letters: String,
     /// By the id and the hash of the name.
     results: BTreeMap<(TopicId, u128), Whereabouts>,
-    /// The names of all topics. They are listed only if no hint leads to a topic.
+    /// The names of the dead-letter topic's owners, once they are needed.
+    owners: Option<Vec<String>>,
+    /// The names of all topics. They are listed only if a stored name does not lead to the stored id.
     names: Option<BTreeMap<TopicId, String>>,
 }
 
 impl TopicFinder {
     pub(super) fn new(cluster: &Arc<Cluster>, dead_letters: &str) -> Self {
-        Self { cluster: cluster.clone(), dead_letters: dead_letters.to_owned(), results: BTreeMap::new(), names: None }
+        let dead_letters = dead_letters.to_owned();
+        Self { cluster: cluster.clone(), dead_letters, results: BTreeMap::new(), owners: None, names: None }
     }
 
     /// Finds the topic that had this name and id. Cancel safe.
@@ -69,18 +74,22 @@ impl TopicFinder {
 
     fn search<'a>(&'a mut self, name: &'a str, id: TopicId) -> BoxFuture<'a, Result<Whereabouts, ClientError>> {
         Box::pin(async move {
-            // A topic can be restored beside its source. The dead letters that were restored with it then belong to
-            // the restored topic, so the owner comes before the topic that has the id.
-            if let Some(relative) = self.relative_like(name)
-                && let Ok(Some(current)) = self.id_of(&relative).await?
-                && let Some(found) = self.if_heir(&relative, current, id).await?
-            {
-                return Ok(found);
-            }
-
             let named = self.id_of(name).await?;
-            let renamed = if named == Ok(Some(id)) { Some(name.to_owned()) } else { self.name_of(id).await? };
-            if let Some(name) = renamed {
+            let holder = if named == Ok(Some(id)) { Some(name.to_owned()) } else { self.name_of(id).await? };
+
+            // A topic can be restored beside its source. The dead letters that were restored with it then belong to
+            // the restored topic, so an owner of the dead letters comes before another topic that has the id.
+            let relatives = self.relatives_like(name).await?;
+            if holder.as_ref().is_none_or(|holder| !relatives.contains(holder)) {
+                for relative in relatives.iter().take(OWNERS_MAX) {
+                    if let Ok(Some(current)) = self.id_of(relative).await?
+                        && let Some(found) = self.if_heir(relative, current, id).await?
+                    {
+                        return Ok(found);
+                    }
+                }
+            }
+            if let Some(name) = holder {
                 return Ok(Whereabouts::Found { name, lineage: TopicLineage::new(id, Vec::new()) });
             }
 
@@ -95,13 +104,18 @@ impl TopicFinder {
         })
     }
 
-    /// The owner of the dead-letter topic or, if `name` is that of a replay topic, the owner's replay topic.
-    fn relative_like(&self, name: &str) -> Option<String> {
-        let origin = origin_of_dead_letters(&self.dead_letters)?;
-        match ReplayTopic::of(name) {
-            Some(replays) => ReplayTopic { origin, group: replays.group }.name().ok().map(|name| name.to_string()),
-            None => Some(origin.to_owned()),
+    /// The owners of the dead-letter topic or, if `name` is that of a replay topic, their replay topics for that group.
+    async fn relatives_like(&mut self, name: &str) -> Result<Vec<String>, ClientError> {
+        if self.owners.is_none() {
+            let admin = Admin::new(self.cluster.clone());
+            let links = Staleness::allow(admin.topic_owners(&self.dead_letters)).await?;
+            self.owners = Some(links.into_iter().map(|link| link.owner).filter(|owner| !owner.is_empty()).collect());
         }
+
+        let owners = self.owners.iter().flatten();
+        let Some(ReplayTopic { group, .. }) = ReplayTopic::of(name) else { return Ok(owners.cloned().collect()) };
+        let names = owners.filter_map(|origin| ReplayTopic { origin, group }.name().ok());
+        Ok(names.map(|name| name.to_string()).collect())
     }
 
     /// The topic `name`, whose id is `current`, if it has or had the id `wanted`.
