@@ -7,10 +7,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_proto::{
-    Reason, TopicId, TopicName,
-    derived::ReplayTopic,
-};
+use busbar_proto::{Reason, TopicId, TopicName, derived::ReplayTopic};
 use futures::future::BoxFuture;
 
 use super::{candidate::key_hash, originals::is_denied};

@@ -1,6 +1,8 @@
 //! `busbar dlq` as scripts use it, and interrupted replays. Each dead letter returns to its source topic exactly once,
 //! and is not replayed again unless that is requested.
 
+mod changes;
+
 use std::{
     collections::BTreeMap,
     future::{Future, poll_fn},
@@ -143,7 +145,7 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
 }
 
 /// Polls the future at most `steps` times and then drops it.
-pub(crate) async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
+async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut left = steps;
     poll_fn(|cx| {

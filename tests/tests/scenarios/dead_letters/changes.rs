@@ -5,8 +5,8 @@ use std::pin::pin;
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{
-    Cleanup, Client, DeadLetterError, DeadLetterFilter, DeadLetterRecord, DeliveryState, GroupBuilder, Record,
-    ReplayReport, TopicId, TopicOptions, v1,
+    Cleanup, Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, DeadLetterRecord, DeliveryState, Job, Record,
+    ReplayReport, TopicId, TopicOptions, UpdateError, v1,
 };
 use busbar_tests::{
     cli::Busbar,
@@ -15,7 +15,7 @@ use busbar_tests::{
     wait::{eventually, within},
 };
 
-use crate::{acls::LIMIT, dead_letters::crash_after};
+use super::{LIMIT, crash_after};
 
 const ONE_SHARD: (&str, &str) = ("groups.shards", "1");
 
@@ -33,9 +33,15 @@ async fn publish(client: &Client, name: &str, records: Vec<Record>) -> anyhow::R
     Ok(producer.close().await?)
 }
 
-/// Lets a member take one record for each outcome, and stop once all are finished. `false` gives a record up.
-async fn work(builder: GroupBuilder, outcomes: &[bool]) -> anyhow::Result<Vec<String>> {
-    let mut member = builder.build().await?;
+/// Lets a member take one record for each outcome, and stop once all are finished. `false` gives a record up. The group
+/// `jobs` is a queue, and `billing` has the dead-letter topic `lost`.
+async fn work(client: &Client, group: &str, topic: &str, outcomes: &[bool]) -> anyhow::Result<Vec<String>> {
+    let builder = client.group(group).topics([topic]);
+    let mut member = match group {
+        "jobs" => builder.queue().build().await?,
+        "billing" => builder.dead_letter(DeadLetterPolicy::Topic("lost".to_owned())).build().await?,
+        _ => builder.build().await?,
+    };
     let mut values = Vec::new();
     for succeeds in outcomes {
         let record = within(LIMIT, "a record", async { member.next().await?.context("closed") }).await?;
@@ -87,9 +93,8 @@ async fn dead_letters_follow_their_topic_and_never_reach_a_new_one_of_its_name()
     let admin = client.admin().allow_data_loss(true);
     create(&client, "lost", Cleanup::Delete, vec![]).await?;
     create(&client, "orders", Cleanup::Delete, vec![Record::new("old")]).await?;
-    let policy = || busbar_client::DeadLetterPolicy::Topic("lost".to_owned());
-    work(client.group("billing").topics(["orders"]).dead_letter(policy()), &[false]).await?;
-    work(client.group("jobs").topics(["orders"]).queue(), &[false]).await?;
+    work(&client, "billing", "orders", &[false]).await?;
+    work(&client, "jobs", "orders", &[false]).await?;
     let id = id_of(&client, "orders").await?;
     let pending = DeadLetterFilter::pending;
 
@@ -120,8 +125,8 @@ async fn dead_letters_follow_their_topic_and_never_reach_a_new_one_of_its_name()
     assert_eq!(topic::stored(&client, "orders").await?, 0);
 
     // The dead letter of a replay names the origin too, and not the replay topic.
-    assert_eq!(work(client.group("billing").topics(["archive"]).dead_letter(policy()), &[false]).await?, ["old"]);
-    assert_eq!(work(client.group("jobs").topics(["archive"]).queue(), &[false]).await?, ["old"]);
+    assert_eq!(work(&client, "billing", "archive", &[false]).await?, ["old"]);
+    assert_eq!(work(&client, "jobs", "archive", &[false]).await?, ["old"]);
     for name in ["lost", "archive.dlq"] {
         let found = letters(&client, name, pending()).await?;
         assert_eq!(Vec::from_iter(found.iter().map(|letter| letter.metadata().topic_id)), [Some(id)], "{name}");
@@ -173,14 +178,12 @@ async fn an_interrupted_replay_resumes_after_a_rename_and_an_undelete() -> anyho
 async fn after_a_reset_a_replay_neither_repeats_nor_drops_a_job() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
     let client = cluster.client().await?;
-    let check = async |name: &str, is_queue: bool| {
-        let builder = client.group(name).topics([name]);
-        let builder = if is_queue { builder.queue() } else { builder };
+    let check = async |name: &str| {
         let dead = format!("{name}.dlq");
         let counts = |report: ReplayReport| (report.replayed(), report.finished, report.due_again, report.repeated);
         let plan = async || client.dead_letters(&dead).plan_replay(DeadLetterFilter::pending(), None).await.map(counts);
         create(&client, name, Cleanup::Delete, ["before", "paid", "fails again"].map(Record::new).to_vec()).await?;
-        work(builder.clone(), &[false; 3]).await?;
+        work(&client, name, name, &[false; 3]).await?;
 
         reset(&client, name, name, 1).await?;
         assert_eq!(plan().await?, (1, 0, 2, 0), "{name}: the group has not read them again yet");
@@ -188,17 +191,17 @@ async fn after_a_reset_a_replay_neither_repeats_nor_drops_a_job() -> anyhow::Res
         assert_eq!(plan().await?, (3, 0, 0, 0), "{name}: a second reset has skipped them");
 
         reset(&client, name, name, 1).await?;
-        work(builder.clone(), &[true, false]).await?;
+        work(&client, name, name, &[true, false]).await?;
         reset(&client, name, name, 3).await?;
         assert_eq!(letters(&client, &dead, DeadLetterFilter::pending()).await?.len(), 4, "{name}");
         assert_eq!(counts(replay(&client, &dead, DeadLetterFilter::pending()).await?), (2, 1, 0, 1), "{name}");
         assert_eq!(plan().await?, (0, 1, 0, 0), "{name}: the repeat is settled");
-        assert_eq!(work(builder, &[true, true]).await?, ["before", "fails again"]);
+        assert_eq!(work(&client, name, name, &[true, true]).await?, ["before", "fails again"]);
 
         assert_eq!(replay(&client, &dead, DeadLetterFilter::all().at_offset(1)).await?.replayed(), 1, "{name}");
         anyhow::Ok(())
     };
-    tokio::try_join!(check("members", false), check("workers", true))?;
+    tokio::try_join!(check("members"), check("jobs"))?;
     cluster.finish().await
 }
 
@@ -209,7 +212,7 @@ async fn a_replay_undoes_no_later_record_and_republishes_a_record_once() -> anyh
     let busbar = Busbar::new(cluster.servers());
     let profile = |name: &'static str| Record::new(name).key(name);
     create(&client, "profiles", Cleanup::Compact, ["alice", "bob", "carol"].map(profile).to_vec()).await?;
-    let fail = async |group: &str| work(client.group(group).topics(["profiles"]), &[false; 3]).await;
+    let fail = async |group: &str| work(&client, group, "profiles", &[false; 3]).await;
     tokio::try_join!(fail("search"), fail("mail"))?;
     publish(&client, "profiles", vec![Record::tombstone("alice"), Record::new("robert").key("bob")]).await?;
     create(&client, "mirror", Cleanup::Compact, vec![profile("carol")]).await?;
@@ -247,9 +250,9 @@ async fn a_copy_of_a_truncated_history_is_truncated_too() -> anyhow::Result<()> 
     ensure!(copied.stderr.contains("lacks older records"), "{copied:?}");
 
     for (name, is_truncated) in [("whole", false), ("part", true), ("indexed", true)] {
-        let decide = |_: &[busbar_client::Job]| Ok::<_, busbar_client::UpdateError>(Vec::new());
+        let decide = |_: &[Job]| Ok::<_, UpdateError>(Vec::new());
         let updated = client.keys(name).update("ada").run(decide).await;
-        assert_eq!(matches!(updated, Err(busbar_client::UpdateError::Truncated { .. })), is_truncated, "{name}");
+        assert_eq!(matches!(updated, Err(UpdateError::Truncated { .. })), is_truncated, "{name}");
     }
     cluster.finish().await
 }
