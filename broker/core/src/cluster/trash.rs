@@ -1,6 +1,9 @@
 //! What this node keeps in memory about the trash. `service/trash` acts on it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use busbar_proto::TopicId;
 use parking_lot::Mutex;
@@ -44,6 +47,7 @@ impl PurgeCause {
 #[derive(Default)]
 pub(crate) struct TrashState {
     awaited: Mutex<BTreeSet<TopicId>>,
+    has_removals: AtomicBool,
     purges: Mutex<BTreeMap<PurgeCause, u64>>,
 }
 
@@ -56,6 +60,16 @@ impl TrashState {
     /// The topics of [`Self::note_awaited`] since the last call.
     pub(crate) fn take_awaited(&self) -> BTreeSet<TopicId> {
         std::mem::take(&mut self.awaited.lock())
+    }
+
+    /// Records that this node has removed a replica of a purged topic. Files that it shared may still have its records.
+    pub(crate) fn note_removal(&self) {
+        self.has_removals.store(true, Relaxed);
+    }
+
+    /// Whether [`Self::note_removal`] was called since the last call.
+    pub(crate) fn take_removals(&self) -> bool {
+        self.has_removals.swap(false, Relaxed)
     }
 
     pub(crate) fn count_purge(&self, cause: PurgeCause) {

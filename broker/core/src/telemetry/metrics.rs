@@ -201,6 +201,16 @@ impl Metrics {
         })
     }
 
+    /// If no further topic can get series of its own, takes them from one topic that `is_deleted`.
+    pub(crate) fn make_room(&self, is_deleted: impl Fn(&TopicId) -> bool) {
+        let topics = &mut self.tables.lock().topics;
+        if topics.len() >= TOPICS_MAX
+            && let Some(deleted) = topics.keys().copied().find(is_deleted)
+        {
+            topics.remove(&deleted);
+        }
+    }
+
     /// The handle for a replica of `topic`. The topic's series exist from now on.
     pub fn partition(self: &Arc<Self>, topic: TopicId) -> PartitionMetrics {
         let mut tables = self.tables.lock();

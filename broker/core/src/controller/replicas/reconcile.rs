@@ -333,6 +333,7 @@ impl Reconciler {
             lazy: spec.config.durability == Durability::Replicated,
         };
 
+        self.node.catalog.read(|catalog| self.node.metrics.make_room(|id| catalog.topics().trash().contains_key(id)));
         let replica = match spec.kind {
             TopicKind::Records => LocalReplica::Set(PartitionSet::start(SetOptions {
                 topic: spec.topic,
@@ -492,6 +493,9 @@ impl Reconciler {
         tracing::info!(%group, "deleting a replica that is not assigned to this node");
         let keep_tombstone = known.is_some();
         remove_replica(&self.node, group, keep_tombstone).await;
+        if known.is_none() {
+            self.node.catalog.trash.note_removal();
+        }
     }
 
     /// Removes the replica tombstones ([`replica_tombstone`]) of deleted partitions.

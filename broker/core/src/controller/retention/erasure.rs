@@ -67,6 +67,10 @@ impl ErasureController {
         let mut budget = RunBudget::default();
 
         loop {
+            // A topic may have spent half of its time in the trash, so a whole interval would miss its deadline.
+            if self.node.catalog.trash.take_removals() {
+                full_run_at = full_run_at.min(deadline_after(interval / 2));
+            }
             let waiting_since = timer_now();
             let check_at = deadline_after(check_interval.max(budget.pause()));
             // Producers wait for a full quota, so its run keeps only the pause.
