@@ -27,8 +27,8 @@ const SETS_MAX: usize = 8;
 pub(super) struct Beginning {
     /// The matched topics to open with that start.
     pub(super) topics: Vec<Arc<TopicWatch>>,
-    /// The heartbeat that has created the queue, if it was new.
-    heartbeat: Option<ops::WorkerHeartbeatRequest>,
+    /// Has the caller's selection. If the queue was new, this heartbeat has created it.
+    heartbeat: ops::WorkerHeartbeatRequest,
 }
 
 impl Queue {
@@ -59,24 +59,25 @@ impl Queue {
     /// Joins a new queue as its first worker would. That creates the queue even if nothing matches yet, and tells the
     /// callers that begin at the same time to which topics the start applies.
     pub(super) async fn begin(&self, set: &TopicSet) -> Result<Beginning, ClientError> {
-        if let Some(topics) = self.starting_topics(set).await? {
-            return Ok(Beginning { topics, heartbeat: None });
-        }
-
-        let topics = set.topics();
         let mut heartbeat = ops::WorkerHeartbeatRequest::default();
         heartbeat.group = self.name().to_owned();
         heartbeat.worker = format!("{:016x}", self.cluster.env.random());
+        heartbeat.selection = set.texts().to_vec();
+        if let Some(topics) = self.starting_topics(set).await? {
+            return Ok(Beginning { topics, heartbeat });
+        }
+
+        let topics = set.topics();
         heartbeat.has_patterns = true;
         heartbeat.matched_topics = topics.iter().map(|topic| topic.name.to_string()).collect();
         self.call("begin the queue", heartbeat.clone()).await?;
-        Ok(Beginning { topics, heartbeat: Some(heartbeat) })
+        Ok(Beginning { topics, heartbeat })
     }
 
-    /// Leaves the queue once the topics are open. After a failure the caller stays listed until its session timeout, so
+    /// Leaves the queue once the topics are open, and has it store the patterns. After a failure the caller stays listed until its session timeout, so
     /// that a retry has the same start.
     pub(super) async fn finish_beginning(&self, beginning: Beginning) {
-        let Some(mut heartbeat) = beginning.heartbeat else { return };
+        let mut heartbeat = beginning.heartbeat;
         heartbeat.leave = true;
         if let Err(error) = self.call("leave the queue", heartbeat).await {
             tracing::debug!(queue = self.name(), %error, "the queue lists a worker until its session timeout");

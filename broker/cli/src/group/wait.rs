@@ -14,7 +14,7 @@ use busbar_client::{
 };
 use busbar_proto::{
     Reason, Refusal, TopicName,
-    v1::{PartitionState, describe_group_response::Partition},
+    v1::{DescribeTopicResponse, PartitionState, describe_group_response::Partition},
 };
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
@@ -52,11 +52,12 @@ struct CaughtUp {
 }
 
 struct Wait {
+    client: Client,
     admin: Admin,
     group: String,
     only_topics: BTreeSet<String>,
-    /// The partitions of each topic when the wait first saw it. A group's description lacks those without a reader.
-    goals: BTreeMap<String, Vec<PartitionState>>,
+    /// Each topic as it was when the wait first saw it. A group's description lacks those without a reader.
+    goals: BTreeMap<String, DescribeTopicResponse>,
     /// The unfinished records that a trim or retention has removed, by partition. A member moves past them, so a later
     /// check would not see them.
     losses: BTreeMap<(String, u32), String>,
@@ -66,6 +67,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let NameArgs { group, common } = args.target;
     let client = common.server.connect().await?;
     let mut wait = Wait {
+        client: client.clone(),
         admin: client.admin(),
         group: group.to_string(),
         only_topics: args.topic.iter().map(ToString::to_string).collect(),
@@ -117,6 +119,17 @@ impl Wait {
         if topics.is_empty() {
             topics.extend(described.partitions.iter().map(|state| state.topic.clone()));
             topics.extend(described.members.iter().flat_map(|member| member.topics.iter().cloned()));
+            // Running members list what their patterns match, as far as their rights go.
+            if described.members.is_empty() && !described.patterns.is_empty() {
+                topics.extend(self.client.matching_topics(described.patterns.clone()).await?);
+            }
+        }
+
+        // A topic that is created again is another topic, with other ends.
+        for state in &described.partitions {
+            if self.goals.get(&state.topic).is_some_and(|goal| goal.id != state.topic_id) {
+                self.goals.remove(&state.topic);
+            }
         }
         self.set_goals(topics).await?;
         if self.goals.is_empty() {
@@ -129,8 +142,8 @@ impl Wait {
         let mut delayed = 0_u64;
         let mut behind = Vec::new();
         for (topic, goals) in &self.goals {
-            for goal in goals {
-                let state = states.get(&(topic.as_str(), goal.partition)).copied();
+            for goal in &goals.partitions {
+                let state = states.get(&(topic.as_str(), goal.partition)).copied().filter(|it| it.topic_id == goals.id);
                 if let Some(removed) = state.and_then(|it| GroupProgress::of(it).removed) {
                     self.losses.insert((topic.clone(), goal.partition), removed.to_string());
                 }
@@ -165,16 +178,16 @@ impl Wait {
         let lookups = added.iter().map(|topic| self.admin.describe_topic(topic.clone()));
         let mut descriptions = in_order(LOOKUPS_AT_ONCE, lookups).zip(stream::iter(added.clone()));
         while let Some((described, topic)) = descriptions.next().await {
-            let partitions = match described {
+            let described = match described {
                 // A member may subscribe to a topic that does not exist.
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) && self.only_topics.is_empty() => continue,
-                described => described?.partitions,
+                described => described?,
             };
             // Such a partition would seem empty.
-            if let Some(state) = partitions.iter().find(|state| state.leader == 0) {
+            if let Some(state) = described.partitions.iter().find(|state| state.leader == 0) {
                 return Err(Refusal::new(Reason::NoLeader, format!("{topic}/{} has no leader", state.partition)).into());
             }
-            self.goals.insert(topic, partitions);
+            self.goals.insert(topic, described);
         }
         Ok(())
     }

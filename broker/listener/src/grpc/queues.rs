@@ -169,8 +169,13 @@ impl Queues for QueuesService {
     ) -> Result<Response<ops::WorkerHeartbeatResponse>, Status> {
         let (context, request) = convert::split(request);
         let group = validate::group_name(&request.group)?;
+        let (_, selection) = validate::topic_selection(&request.selection)?;
+        let states_selection = !request.selection.is_empty();
         if request.leave {
             self.broker.queue_admin.leave(&context, &group, &request.worker).await?;
+            if states_selection {
+                self.broker.queue_admin.note_selection(&context, &group, selection).await;
+            }
             return Ok(Response::new(ops::WorkerHeartbeatResponse::default()));
         }
 
@@ -183,6 +188,9 @@ impl Queues for QueuesService {
         let heartbeat =
             Heartbeat { id: request.worker, name: request.name, rack: String::new(), topics: Some(topics), matched };
         let interval = self.broker.queue_admin.heartbeat(&context, &group, heartbeat).await?.heartbeat_interval;
+        if states_selection {
+            self.broker.queue_admin.note_selection(&context, &group, selection).await;
+        }
         Ok(Response::new(message!(ops::WorkerHeartbeatResponse { interval_ms: interval.as_millis() as u64 })))
     }
 

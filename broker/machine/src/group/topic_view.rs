@@ -39,6 +39,12 @@ pub(super) fn apply_view(shard: &mut GroupShard, seen: &TopicView) {
     let mut touched: Vec<(TopicId, TopicName)> = Vec::new();
 
     let superseded = superseded_topics(shard, seen);
+    let is_renamed = |new: &&TopicInfo| shard.topics.get(&new.id).is_some_and(|old| old.name != new.name);
+    let renamed = seen.known.iter().filter(is_renamed).map(|topic| &topic.id);
+    let former = seen.gone.iter().chain(&superseded).chain(renamed).filter_map(|id| shard.topics.get(id));
+    let freed_names: Vec<TopicName> = former.map(|topic| topic.name.clone()).collect();
+    super::queue::forget_names(shard, &freed_names);
+
     for &id in seen.gone.iter().chain(&superseded) {
         if let Some(removed) = remove_deleted_topic(shard, id) {
             touched.push((id, removed.name));

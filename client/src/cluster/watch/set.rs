@@ -110,6 +110,11 @@ impl TopicSet {
         self.state.catch_up(cluster).await.map(drop)
     }
 
+    /// The selection's names, patterns and exclusions.
+    pub(crate) fn texts(&self) -> &[String] {
+        &self.state.request.topics
+    }
+
     /// The topics that match now.
     pub(crate) fn topics(&self) -> Vec<Arc<TopicWatch>> {
         self.state.matches.borrow().topics.values().cloned().collect()

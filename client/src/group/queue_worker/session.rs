@@ -79,7 +79,9 @@ pub(in crate::group) async fn join(
 
     // The heartbeat fails if the group has members and is no queue. It comes first, so that such a group gets no
     // dead-letter topics.
-    let interval = worker.heartbeat().await?;
+    let mut first_heartbeat = worker.heartbeat_request();
+    first_heartbeat.selection = member.options.wanted.texts();
+    let interval = worker.heartbeat(first_heartbeat).await?;
     let names: Vec<&str> = member.options.topics.iter().map(String::as_str).collect();
     if wants_dead_letters && let Err(error) = worker.queue.use_default_dead_letters(&names).await {
         worker.leave().await;
@@ -170,8 +172,8 @@ impl QueueWorker {
     }
 
     /// Sends a heartbeat, and returns the time until the next.
-    async fn heartbeat(&self) -> Result<Duration, ClientError> {
-        let response = self.queue.call("join the queue", self.heartbeat_request()).await?;
+    async fn heartbeat(&self, request: ops::WorkerHeartbeatRequest) -> Result<Duration, ClientError> {
+        let response = self.queue.call("join the queue", request).await?;
         Ok(Duration::from_millis(response.interval_ms).max(INTERVAL_MIN))
     }
 
@@ -179,7 +181,7 @@ impl QueueWorker {
     async fn stay(self: Arc<Self>, mut interval: Duration) {
         loop {
             drop(crate::time::timeout(interval, self.topic_lookup_due()).await);
-            match self.heartbeat().await {
+            match self.heartbeat(self.heartbeat_request()).await {
                 Ok(next) => interval = next,
                 Err(error) if exchange::is_transient(&error) => interval = interval.min(RETRY_INTERVAL),
                 Err(error) => return self.fail(error),

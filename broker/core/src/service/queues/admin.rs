@@ -10,13 +10,13 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Access, Operation, TopicKind},
+    catalog::{Access, FeatureLevel, Operation, TopicKind},
     group::{
         kafka::Client,
         queue::{Call, Change, Description, Reply, Worker},
     },
 };
-use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, derived::DerivedTopic, limits};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, TopicSelection, derived::DerivedTopic, limits};
 
 use super::{
     calls,
@@ -158,6 +158,21 @@ impl QueueAdmin {
                 Err(ban.refusal(Reason::FailedPrecondition, group))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Stores a worker's selection if that has patterns, so that the queue's topics are known while no worker is listed.
+    /// The patterns only inform `group wait` and the guard, so no worker fails because of them.
+    pub async fn note_selection(&self, context: &RequestContext, group: &GroupName, selection: Option<TopicSelection>) {
+        let has_level = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V15);
+        if !has_level || !self.authorizer.allows(context, Access::Group(group.as_str())) {
+            return;
+        }
+
+        let patterns = selection.map(|selection| selection.texts()).unwrap_or_default();
+        let change = Change::SetPatterns { group: group.clone(), patterns };
+        if let Err(refusal) = self.call_existing(group, Call::Change(change)).await {
+            tracing::warn!(%group, %refusal, "a queue's patterns are not stored, so `group wait` may miss new topics");
         }
     }
 

@@ -59,6 +59,13 @@ const STATUS_READS_MAX: usize = 8;
 /// Serves a call without forwarding it. Cancel safe.
 pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal> {
     match call {
+        Call::Change(Change::SetPatterns { group, patterns }) => {
+            let shard = shard_of(node, &group)?;
+            if shard.read().group(&group).is_none_or(|found| found.patterns() == patterns) {
+                return Ok(Reply::Done);
+            }
+            propose(node, &shard, Change::SetPatterns { group, patterns }).await
+        }
         Call::Change(change) => {
             let (Change::Create(group) | Change::Leave { group, .. } | Change::DeleteOffsets { group, .. }) = &change
             else {
@@ -97,6 +104,7 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
         Call::ReportCanary { group, report } => record_canary(node, group, report).map(Reply::StableTopics),
         Call::Describe(group) => {
             show_undeleted(node, &*shard_of(node, &group)?, &group).await?;
+            follow_catalog(node, &group).await?;
             describe(node, &group).await.map(Reply::Described)
         }
         Call::Status { group, partitions } => {
@@ -116,6 +124,21 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
         }
         Call::WorkerKinds { group, topic } => Ok(worker_kinds(node, &group, topic)),
         Call::Publish { key, batch } => publish(node, key, batch).await.map(|()| Reply::Done),
+    }
+}
+
+/// A worker with patterns finds out from the description where it starts. So that must not show a deleted topic's state
+/// under the name of a new one, as it would until the coordinator's next round.
+async fn follow_catalog(node: &LocalNode, group: &GroupName) -> Result<(), Refusal> {
+    let shard = shard_of(node, group)?;
+    if shard.read().group(group).is_none_or(|found| found.patterns().is_empty()) {
+        return Ok(());
+    }
+
+    let view = node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], []));
+    match view.filter(|view| !view.known.is_empty() || !view.gone.is_empty()) {
+        Some(view) => shard.propose(&Command::UpdateTopics(view)).await.map(drop),
+        None => Ok(()),
     }
 }
 

@@ -4,15 +4,15 @@
 //! offset, and an opaque state for the records beyond that offset.
 
 use busbar_planted::{Bug, planted};
-use busbar_proto::{CommitNumber, ErrorCode, GroupName, Offset, Reason, Refusal, TopicId, limits};
+use busbar_proto::{CommitNumber, ErrorCode, GroupName, Offset, Reason, Refusal, TopicId, TopicName, limits};
 use bytes::{Bytes, BytesMut};
 
 use super::{
     Change, Claimed, CommitResult, QUEUE_BYTES, Queue, QueueCommand, QueueCommit, QueueUpdate, Reply, Totals, Worker,
 };
 use crate::group::{
-    Committed, Group, GroupShard, Membership, PartitionKey, Position, refusal,
-    state::{GROUP_BYTES, POSITION_BYTES},
+    Committed, Group, GroupShard, Membership, PartitionKey, Position, filter, refusal,
+    state::{GROUP_BYTES, POSITION_BYTES, patterns_bytes},
     topic_view,
 };
 
@@ -49,6 +49,43 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: QueueCommand) -> 
         }
         Change::Resume { group, key } => resume(shard, &group, key),
         Change::DeleteOffsets { group, topics } => delete_offsets(shard, &group, &topics),
+        Change::SetPatterns { group, patterns } => set_patterns(shard, &group, patterns).map(|()| Reply::Done),
+    }
+}
+
+/// As in a consumer group, a worker without patterns clears them only if it is alone.
+fn set_patterns(shard: &mut GroupShard, name: &GroupName, patterns: Vec<String>) -> Result<(), Refusal> {
+    // Only the checkpoint of level 14 holds patterns.
+    filter::require_level(shard)?;
+    let Some(queue) = shard.group(name).and_then(Group::queue) else { return Ok(()) };
+    if !patterns.is_empty() || queue.workers.len() <= 1 {
+        shard.check_capacity(patterns_bytes(&patterns))?;
+        shard.change(name, |group, _| group.set_patterns(patterns));
+    }
+    Ok(())
+}
+
+/// Drops the workers that list one of these names from each queue with patterns, when the names' topics are deleted or
+/// renamed. A listed topic is one to which the queue's start may still apply, which a later topic of that name is not.
+/// A running worker joins again with its next heartbeat, and keeps its leases.
+pub(in crate::group) fn forget_names(shard: &mut GroupShard, names: &[TopicName]) {
+    if names.is_empty() || !shard.limits.has_level_15 {
+        return;
+    }
+
+    let mut outdated = Vec::new();
+    for (name, group) in shard.groups.iter().filter(|(_, group)| !group.patterns().is_empty()) {
+        for (id, (_, worker)) in group.queue().into_iter().flat_map(Queue::workers) {
+            if names.iter().any(|topic| worker.topics.contains(topic)) {
+                outdated.push((name.clone(), id.clone(), group.idle_since_ms));
+            }
+        }
+    }
+    for (name, id, idle_since_ms) in outdated {
+        change_queue(shard, &name, idle_since_ms, |queue| {
+            queue.set_worker(&id, None);
+            queue.next_epoch();
+        });
     }
 }
 

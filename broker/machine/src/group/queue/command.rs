@@ -65,6 +65,13 @@ pub enum Change {
     },
     /// Replaces [`Self::Commit`] from feature level 10.
     Update(Vec<QueueUpdate>),
+    /// Stores what a worker has asked for, if the group is a queue. Needs feature level 15.
+    SetPatterns {
+        /// The queue.
+        group: GroupName,
+        /// The worker's names, patterns and exclusions; empty if it has no pattern.
+        patterns: Vec<String>,
+    },
 }
 
 /// What a queue has given up in one partition so far.
@@ -145,6 +152,7 @@ variants!(Change {
     6 => DeleteOffsets { group, topics },
     7 => Resume { group, key },
     8 => Update(updates),
+    9 => SetPatterns { group, patterns },
 });
 fields!(Totals { dead_letters, dropped });
 fields!(QueueCommit { group, held, number, committed, totals });

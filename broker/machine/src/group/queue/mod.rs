@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_proto::TopicName;
 use bytes::BytesMut;
 
-pub(super) use self::apply::apply;
+pub(super) use self::apply::{apply, forget_names};
 pub use self::{
     call::{Call, CanaryReport, Description, LeaderStatus, PartitionStatus, Reply},
     command::{Change, Claimed, CommitResult, QueueCommand, QueueCommit, QueueUpdate, Totals},
