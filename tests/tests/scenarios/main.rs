@@ -115,6 +115,7 @@ mod released_level_12;
 mod released_level_14;
 mod remote_storage;
 mod remote_topics;
+mod rename;
 mod request_reply;
 mod restore;
 mod restore_command;

@@ -221,3 +221,23 @@ fn a_leader_without_workers_neither_creates_a_queue_nor_keeps_it_from_expiring()
     let _ = world.join_as_member().unwrap();
     assert_eq!(world.change_at(9, resume()), Err(Reason::UnknownGroup));
 }
+
+#[test]
+fn a_queue_with_patterns_drops_the_workers_that_list_a_freed_name() {
+    let topic = |id, name: &str| TopicInfo { id, name: name.parse().unwrap(), partitions: 200 };
+    let deleted = TopicView { catalog_version: 2, known: Vec::new(), gone: vec![TOPIC] };
+    let renamed = TopicView { catalog_version: 2, known: vec![topic(TOPIC, "u")], gone: Vec::new() };
+    for view in [deleted, renamed] {
+        for (patterns, workers) in [(vec!["t*".to_owned()], 0), (Vec::new(), 1)] {
+            let mut world = World::default();
+            let _ = world.apply(&Command::RaiseToLevel14).unwrap();
+            let _ = world.apply(&Command::RaiseToLevel15).unwrap();
+            world.join("w").unwrap();
+            world.change(Change::SetPatterns { group: group(), patterns: patterns.clone() }).unwrap();
+            let _ = world.apply(&Command::UpdateTopics(view.clone())).unwrap();
+
+            let queue = world.shard.group(&group()).unwrap();
+            assert_eq!((queue.patterns(), queue.member_count()), (&patterns[..], workers));
+        }
+    }
+}

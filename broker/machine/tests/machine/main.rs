@@ -11,6 +11,7 @@ mod catalog_placement;
 mod catalog_planner;
 mod catalog_reassignment;
 mod catalog_recovery;
+mod catalog_rename;
 mod catalog_replay;
 mod catalog_replica_counts;
 mod catalog_rules;
