@@ -131,6 +131,26 @@ async fn a_relay_repeats_no_row_after_a_rename() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_shadow_follower_copies_each_record_once_across_renames() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let client = cluster.client().await?;
+    let copy_one_more = async |source: &str, target: &str| {
+        publish(&client, source, "record").await?;
+        client.shadow(source, target).stop_at_end(true).build().await?.run(std::future::pending()).await?;
+        topic::stored(&client, target).await
+    };
+
+    create(&client, "a").await?;
+    create(&client, "x").await?;
+    assert_eq!(copy_one_more("a", "x").await?, 1);
+    for (from, to, source, target, copies) in [("a", "b", "b", "x", 2), ("x", "y", "b", "y", 3), ("y", "x", "b", "x", 4)] {
+        client.admin().rename_topic(from, to).await?;
+        assert_eq!(copy_one_more(source, target).await?, copies, "after the rename of {from} to {to}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_queue_with_a_pattern_knows_its_later_topics() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;

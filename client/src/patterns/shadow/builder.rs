@@ -16,6 +16,7 @@ use super::{
     checkpoint::Checkpoint,
     copy,
     follower::Reader,
+    former_journals::{self, FormerJournals},
     rerouting::{LaterCopies, Merge},
 };
 use crate::{
@@ -60,6 +61,8 @@ struct TopicState {
     /// The offsets that matter in each partition: the source's readable records, or the target's possible copies.
     spans: Vec<Span>,
     lineage: TopicLineage,
+    /// The names that copies give as their origin. Empty for the target.
+    names: Vec<String>,
 }
 
 impl ShadowBuilder {
@@ -108,7 +111,7 @@ impl ShadowBuilder {
     }
 
     fn journal(&self) -> String {
-        format!("{}.from.{}", self.target, self.source)
+        format!("{}{}{}", self.target, former_journals::INFIX, self.source)
     }
 
     /// The producer name for `topic`. The name has the form of an outbox relay's, so claiming the name takes only the
@@ -179,11 +182,24 @@ impl ShadowBuilder {
         let (target_spans, target_id) = self.fence(&copies).await?;
         let (source_spans, described) = stable_bounds(&self.source_cluster, &self.source).await?;
         let source_id = id_of(&described)?;
-        let source =
-            TopicState { spans: source_spans, lineage: TopicLineage::fetch(&self.source_cluster, source_id).await? };
-        let target = TopicState { spans: target_spans, lineage: TopicLineage::fetch(cluster, target_id).await? };
+        let lineage = TopicLineage::fetch(&self.source_cluster, source_id).await?;
+        let former = FormerJournals::find(cluster, &self.target, &self.journal(), &lineage).await?;
+        // A follower under other names had another producer, so its copies may lie anywhere up to the end.
+        let has_former = !former.checkpoints.is_empty();
+        let target_spans = if has_former { bounds(cluster, &self.target).await?.0 } else { target_spans };
 
         let saved = last.as_ref().map(|(saved, _)| saved.clone());
+        let progress_of = |(saved, _): &(Checkpoint, Baselines)| {
+            let read = saved.source.started().map(|(_, offset)| offset).fold(0, u64::saturating_add);
+            (lineage.includes(saved.source.topic), read)
+        };
+        let last = former.checkpoints.into_iter().chain(last).max_by_key(progress_of);
+
+        let names = former.source_names.into_iter().chain([self.source.clone()]).collect();
+        let source = TopicState { spans: source_spans, lineage, names };
+        let lineage = TopicLineage::fetch(cluster, target_id).await?;
+        let target = TopicState { spans: target_spans, lineage, names: Vec::new() };
+
         let is_by_key = self.scope.as_ref().map_or(copies.has_key_index(), |scope| scope.by_key);
         let mut later_copies = is_by_key.then(LaterCopies::default);
         let (mut start, baselines) = self.find_start(last, &source, &target, later_copies.as_mut()).await?;
@@ -298,7 +314,7 @@ impl ShadowBuilder {
 
         // Checkpoints lag behind the copies, so continuing at a checkpoint would duplicate records. The target is
         // therefore scanned for later copies, each of which names its original.
-        let copied = self.add_later_copies(intact, &source.lineage, &target.spans, later_copies).await?;
+        let copied = self.add_later_copies(intact, source, &target.spans, later_copies).await?;
         Ok((copied.carried_to(&source.lineage), Some(baselines)))
     }
 
@@ -338,7 +354,7 @@ impl ShadowBuilder {
     async fn add_later_copies(
         &self,
         mut saved: Checkpoint,
-        source: &TopicLineage,
+        source: &TopicState,
         written: &[Span],
         mut later_copies: Option<&mut LaterCopies>,
     ) -> Result<Positions, ShadowError> {
@@ -348,13 +364,14 @@ impl ShadowBuilder {
             .collect();
         let mut scan = Scan::<ShadowError>::new(&self.cluster, &self.target, later);
         while let Some(record) = scan.next().await? {
-            let Some((partition, offset)) = copy::origin(&record, &self.source) else { continue };
+            let origin = source.names.iter().find_map(|name| copy::origin(&record, name));
+            let Some((partition, offset)) = origin else { continue };
             let Some(later_copies) = &mut later_copies else {
                 saved.source.advance(partition, offset.saturating_add(1));
                 continue;
             };
             // If a restore has lost the original, another record gets its offset.
-            if offset < source.shared_end(saved.source.topic, partition) {
+            if offset < source.lineage.shared_end(saved.source.topic, partition) {
                 later_copies.add((partition, offset), record.partition());
             }
         }

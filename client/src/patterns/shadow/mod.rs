@@ -13,6 +13,7 @@
 //! | `scope` | the records of `busbar topic copy`, in place of a sample (pure) |
 //! | `rerouting` | copies that go to the partitions of their keys |
 //! | `checkpoint` | the journal's records (pure) |
+//! | `former_journals` | the checkpoints from before a rename of either topic |
 //! | `baselines` | where to go back to if a restore has lost copies (pure) |
 //!
 //! Invariants: the copies of a source partition are stored in order and without gaps, so the newest identifies the
@@ -23,6 +24,7 @@ mod builder;
 mod checkpoint;
 mod copy;
 mod follower;
+mod former_journals;
 mod rerouting;
 mod scope;
 
