@@ -143,7 +143,9 @@ async fn a_shadow_follower_copies_each_record_once_across_renames() -> anyhow::R
     create(&client, "a").await?;
     create(&client, "x").await?;
     assert_eq!(copy_one_more("a", "x").await?, 1);
-    for (from, to, source, target, copies) in [("a", "b", "b", "x", 2), ("x", "y", "b", "y", 3), ("y", "x", "b", "x", 4)] {
+    for (from, to, source, target, copies) in
+        [("a", "b", "b", "x", 2), ("x", "y", "b", "y", 3), ("y", "x", "b", "x", 4)]
+    {
         client.admin().rename_topic(from, to).await?;
         assert_eq!(copy_one_more(source, target).await?, copies, "after the rename of {from} to {to}");
     }

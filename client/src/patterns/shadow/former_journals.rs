@@ -58,7 +58,10 @@ impl FormerJournals {
     }
 }
 
-async fn last_checkpoint(cluster: &Arc<Cluster>, journal: &str) -> Result<Option<(Checkpoint, Baselines)>, ShadowError> {
+async fn last_checkpoint(
+    cluster: &Arc<Cluster>,
+    journal: &str,
+) -> Result<Option<(Checkpoint, Baselines)>, ShadowError> {
     let (spans, _) = bounds(cluster, journal).await?;
     let last = spans.first().map(|span| Span { from: span.from.max(span.to.saturating_sub(1)), ..*span });
     let Some(record) = Scan::<ShadowError>::new(cluster, journal, last).next().await? else { return Ok(None) };

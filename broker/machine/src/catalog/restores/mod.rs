@@ -314,7 +314,11 @@ impl Catalog {
             config.remote.was_restored() && (is_renamed || deleted_name.is_none_or(|deleted_name| deleted_name == name))
         };
 
-        let existing = self.topics.iter_stored().filter(|topic| may_descend(topic.id, &topic.name, &topic.config));
+        // After a rename, the name no longer tells, and an old restore has recorded no ancestors.
+        let existing = self.topics.iter_stored().filter(|topic| {
+            may_descend(topic.id, &topic.name, &topic.config)
+                || (topic.config.remote.was_restored() && !topic.former_names.is_empty())
+        });
         let mut readers: Vec<_> = existing.map(|topic| (topic.id, TopicDescription::of(topic))).collect();
 
         let deleted_at = self.deleted_topics.version_of(deleted);
