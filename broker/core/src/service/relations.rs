@@ -90,7 +90,9 @@ impl RelationHandler {
         let linked = linking::link(&self.node, &choice).await?;
         if linked.is_changed {
             let resource = owner.map_or_else(|| topic.to_owned(), |owner| format!("{owner} {topic}"));
-            self.authorizer.audit().change(context, "topic.add_companion", &resource, &Ok(()));
+            let mut changes = Changes::default();
+            changes.set("role", format_args!("{role:?}"));
+            self.authorizer.audit().write_change(context, ("topic.add_companion", resource.as_str()), &changes, None);
         }
 
         let lacking = linked.without_backup.iter().map(|name| name.to_string());

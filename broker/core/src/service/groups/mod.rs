@@ -38,7 +38,7 @@ pub mod kafka;
 mod kafka_members;
 pub(crate) mod lag;
 pub mod membership;
-mod offset_changes;
+pub(super) mod offset_changes;
 mod queue_workers;
 pub(crate) mod readers;
 pub(crate) mod record_times;

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The offsets that a request replaces: the partition, the old offset and the new one.
-pub(super) struct OffsetChanges(Vec<(PartitionKey, Option<Offset>, Option<Offset>)>);
+pub(crate) struct OffsetChanges(Vec<(PartitionKey, Option<Offset>, Option<Offset>)>);
 
 impl OffsetChanges {
     /// Those of the `new` offsets that differ from the committed ones.
@@ -26,7 +26,7 @@ impl OffsetChanges {
     }
 
     /// The deletion of the offsets in the partitions that `is_deleted` selects.
-    pub(super) fn of_deletion(shard: &Shard, group: &GroupName, is_deleted: impl Fn(&PartitionKey) -> bool) -> Self {
+    pub(crate) fn of_deletion(shard: &Shard, group: &GroupName, is_deleted: impl Fn(&PartitionKey) -> bool) -> Self {
         let machine = shard.read();
         let Some(group) = machine.group(group) else { return Self(Vec::new()) };
         let keys = group.partitions().keys().copied().filter(is_deleted);
@@ -43,7 +43,7 @@ impl OffsetChanges {
     }
 
     /// Reads the catalog, so the shard must not be locked.
-    pub(super) fn audited(&self, node: &LocalNode) -> Changes {
+    pub(crate) fn audited(&self, node: &LocalNode) -> Changes {
         let mut changes = Changes::default();
         for (key, old, new) in &self.0 {
             let topic = node.catalog.read(|catalog| topic_name(catalog, key.topic));

@@ -33,7 +33,7 @@ use crate::{
         RequestContext,
         audit::{Changes, topic_name},
         authorization::{Authorizer, topics},
-        groups::router::ShardRouter,
+        groups::{offset_changes::OffsetChanges, router::ShardRouter},
     },
 };
 
@@ -220,7 +220,10 @@ impl QueueAdmin {
         self.authorizer.require(context, access).await?;
         topics::require_readable(&self.authorizer, context, topics.iter().copied().collect()).await?;
 
-        let mut changes = Changes::default();
+        // Only the coordinator has the offsets, and Kafka's tools send the request there.
+        let shard = ShardRouter::new(self.node.clone()).led_shard_of_existing(group);
+        let offsets = shard.map(|shard| OffsetChanges::of_deletion(&shard, group, |key| topics.contains(&key.topic)));
+        let mut changes = offsets.map(|offsets| offsets.audited(&self.node)).unwrap_or_default();
         for id in &topics {
             changes.set("topic", self.node.catalog.read(|catalog| topic_name(catalog, *id)));
         }

@@ -14,7 +14,9 @@ use crate::{
     cluster::{LocalNode, usage},
     controller::remote::deleted_topics::{Undeletable, undeletable},
     service::{
-        RequestContext, replica_states,
+        RequestContext,
+        audit::Changes,
+        replica_states,
         trash::{Purge, family_of},
     },
 };
@@ -47,8 +49,12 @@ impl RestoreHandler {
         // The principal may have lost the name since.
         self.authorizer.require(context, Access::DeleteTopic(&name)).await?;
 
+        let mut changes = Changes::default();
+        for trashed in &family {
+            changes.set(&format!("{} id", trashed.topic.name), trashed.topic.id);
+        }
         let purge = async { Purge::plan(node, family).await.submit(node).await };
-        self.authorizer.audit().record(context, "topic.purge", &name, purge).await
+        self.authorizer.audit().record_changes(context, ("topic.purge", name.as_str()), changes, purge).await
     }
 
     /// Undeletes those of the request's topics that are in the trash, and removes them from the request.
