@@ -62,6 +62,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     restore-skips-work | restore-trusts-manifests) option=--drill=disaster ;;
     upload-before-sync) option=--drill=power ;;
     status-hides-full-disks) option=--placement ;;
+    undelete-forgets-progress) option=--operator=undelete ;;
     healing-*) option=--healing ;;
     upload-aborted) option='--remote --transactions' ;;
     isolate-after-one-crash) option=--speed=member-killed ;;

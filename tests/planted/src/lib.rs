@@ -150,6 +150,8 @@ bugs! {
     UploadBeforeSync = "upload-before-sync",
     /// Compaction removes records that the stored key index has not reached.
     CompactPastKeyIndex = "compact-past-key-index",
+    /// The groups of a topic that comes back from the trash have lost their progress in it.
+    UndeleteForgetsProgress = "undelete-forgets-progress",
 }
 
 static HAS_SMALL_BOUNDS: AtomicBool = AtomicBool::new(false);

@@ -67,6 +67,7 @@ const AVAILABILITY_PERCENT: u64 = 8;
 const REMOTE_PERCENT: u64 = 20;
 const REMOTE_SEED_MIN: u64 = 2_500;
 /// The share of seeds from [`REMOTE_SEED_MIN`] on with a rise of the feature level, of those that acknowledge from disk.
+/// With an operator, it is the share of all seeds.
 const UPGRADE_PERCENT: u64 = 20;
 /// Long runs always have retention, by size and by age, to bound their memory.
 const LONG_RETENTION_BYTES: u64 = 1_000_000;
@@ -184,7 +185,7 @@ struct RunArgs {
     /// Instead, rehearse a mishap with the bucket and then a restore; no other option but --planted applies
     #[arg(long, value_enum, value_name = "MISHAP", num_args = 0..=1, default_missing_value = "any")]
     drill: Option<Drill>,
-    /// Instead, let an operator take these actions at random; only --seconds, --nodes and --only apply [default: all]
+    /// Instead, let an operator take these actions at random; only --seconds, --nodes, --upgrade and --only apply [default: all]
     #[arg(long, value_enum, value_name = "ACTION,..", num_args = 0..=1, value_delimiter = ',')]
     #[arg(conflicts_with_all = ["drill", "hours"])]
     operator: Option<Vec<Action>>,
@@ -261,7 +262,7 @@ impl RunArgs {
         let nodes = if self.placement == Some(true) { PLACEMENT_NODES } else { self.nodes.unwrap_or(nodes) };
         let has_other_phase = lasting_fault.is_some() || is_on_kubernetes || self.healing;
         let suits_placement = nodes >= PLACEMENT_NODES && !has_other_phase && !load.is_lazy();
-        let may_upgrade = seed >= REMOTE_SEED_MIN && !load.is_lazy() && !self.keys;
+        let may_upgrade = self.operator.is_some() || (seed >= REMOTE_SEED_MIN && !load.is_lazy() && !self.keys);
         Options {
             seed,
             nodes,

@@ -200,12 +200,22 @@ fn calls_on_keys_are_linearizable_and_a_lock_has_one_holder() {
 #[test]
 #[ignore = "needs an optimised build"]
 fn an_operator_loses_no_record_and_stops_no_work() {
-    let actions = "undelete,recreate,grow,copy,trim,retention,quota,reset,pause,skip,evict,replay,abandon";
+    let actions = "rename,undelete,purge,recreate,grow,copy,trim,retention,quota,reset,pause,skip,evict,replay,abandon";
     let output = simulate(&format!("--seed 1 --nodes 3 --seconds 15 --operator {actions} --json"));
     let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
     assert!(summary["operations"]["handled"].as_u64() > Some(0), "{output}");
     assert_eq!(summary["operations"]["checked-key-indexes"], 1, "{output}");
     assert!(actions.split(',').any(|action| summary["operations"][action].is_u64()), "{output}");
+}
+
+#[test]
+#[ignore = "needs an optimised build"]
+fn renames_and_undeletes_under_faults_lose_and_repeat_nothing() {
+    let output = simulate("--seed 2 --nodes 3 --seconds 30 --operator rename,undelete --upgrade=false --json");
+    let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
+    for count in ["rename", "undeletes-from-trash", "handled"] {
+        assert!(summary["operations"][count].as_u64() > Some(0), "{count}: {output}");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 
+use busbar_planted::{Bug, planted};
 use busbar_proto::{ClaimId, CommitNumber, GroupName, TopicId, limits};
 use bytes::BytesMut;
 
@@ -174,6 +175,10 @@ pub(super) fn show(shard: &mut GroupShard, returned: &TopicInfo) -> bool {
     }
 
     shard.final_offsets.remove(returned.id);
+    // `planted` is a deliberate bug for the simulator's self-test.
+    if planted(Bug::UndeleteForgetsProgress) {
+        let _ = forget(shard, &[returned.id]);
+    }
     for name in groups_with(shard, &[returned.id]) {
         shard.change(&name, |group, _| group.show(returned.id));
     }

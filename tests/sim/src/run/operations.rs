@@ -23,6 +23,8 @@ const SLOW_LINKS_PERCENT: u64 = 35;
 const ROUND_TRIP_MS: std::ops::Range<u64> = 20..400;
 /// The share of runs with quotas whose segments are larger than a quota, as the default size often is.
 const LARGE_SEGMENTS_PERCENT: u64 = 50;
+/// The share of runs with undeletes and without an upgrade that have a bucket.
+const BUCKET_PERCENT: u64 = 40;
 /// The longer one is the default, with which a short run has no periodic upload.
 const UPLOAD_WITHIN_MS: [u64; 2] = [2_000, 60_000];
 const BUCKET_TIMEOUT_MS: u64 = 3_000;
@@ -39,8 +41,12 @@ fn run_here(options: &Options, actions: &[Action]) -> (Summary, String) {
     let options = &Options { load: Load::default(), ..options.clone() };
     let (mut run, mut rng) = Run::new(options);
     run.invariants = Invariants::under_operator();
-    if actions.contains(&Action::Undelete) {
+    // Below level 15, an undelete needs a bucket.
+    if actions.contains(&Action::Undelete) && (options.has_upgrade || rng.percent(BUCKET_PERCENT)) {
         run.add_bucket(&mut rng);
+    }
+    if options.has_upgrade {
+        run.hold_level();
     }
     let operations = Operations::new(run.workload.clone());
     let mut summary = Summary { seed: options.seed, ..Summary::default() };
@@ -109,6 +115,9 @@ impl Run {
             let mut numbers = 0..;
             round.plan.retain(|_| numbers.next().is_some_and(|number| only.contains(&number)));
         }
+        if round.plan.iter().any(|fault| may_purge_trash(&fault.kind)) {
+            operations.allow_loss_of_trash();
+        }
 
         if actions.contains(&Action::Quota) && rng.percent(LARGE_SEGMENTS_PERCENT) {
             self.timeline.note("the segments are large");
@@ -123,6 +132,9 @@ impl Run {
             self.timeline.note(format!("the links are slow: {round_trips:?}"));
             self.world.network.set_round_trips(round_trips);
         }
+        if options.has_upgrade {
+            self.plan_upgrade(round.fault_phase);
+        }
         self.fault_phase(round)?;
 
         self.timeline.note("healed");
@@ -130,6 +142,14 @@ impl Run {
         self.workload.bucket.iter().for_each(SimBucket::heal);
         let finishing = self.world.clients.spawn(operations.clone().finish(acting));
         self.until(FINISH_LIMIT, "the final check ends", |_| finishing.is_finished())?;
+        if options.has_upgrade {
+            self.await_latest_level()?;
+        }
         result_of(finishing)
     }
+}
+
+/// The trash gives way to live data on a full disk, and to the removal of a lost node.
+fn may_purge_trash(fault: &Kind) -> bool {
+    matches!(fault, Kind::FullDisk(..) | Kind::LostDisk(_) | Kind::WipedFirstNode(_))
 }

@@ -68,8 +68,12 @@ impl Run {
         if self.upgrade.is_none() {
             return Ok(());
         }
-        let has_latest = |machine: &Machine| machine.is_gone || level_of(machine) == Some(FeatureLevel::LATEST);
-        self.until(HEAL_LIMIT, "every node has the latest level", |run| run.world.machines.iter().all(has_latest))?;
+        self.await_latest_level()?;
         self.heal()
+    }
+
+    pub(super) fn await_latest_level(&mut self) -> Result<(), Failure> {
+        let has_latest = |machine: &Machine| machine.is_gone || level_of(machine) == Some(FeatureLevel::LATEST);
+        self.until(HEAL_LIMIT, "every node has the latest level", |run| run.world.machines.iter().all(has_latest))
     }
 }

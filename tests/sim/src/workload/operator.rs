@@ -22,7 +22,7 @@ pub enum Command {
     MoveTo(u32, [u64; REPLICAS]),
     /// Creates a topic with this name, which gets no records.
     CreateTopic(&'static str),
-    /// Deletes the topic with this name.
+    /// Deletes the topic with this name, and frees its replicas at once.
     DeleteTopic(&'static str),
     /// Starts a rebalance.
     Rebalance,
@@ -53,7 +53,7 @@ impl Workload {
                     };
                     client.ensure_topic(name, options).await.map(drop)
                 }
-                Command::DeleteTopic(name) => match admin.delete_topic(name).await {
+                Command::DeleteTopic(name) => match admin.purge_topic(name).await {
                     // An earlier attempt has succeeded.
                     Err(error) if error.reason() == Some(Reason::UnknownTopic) => Ok(()),
                     deleted => deleted,

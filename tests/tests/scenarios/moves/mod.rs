@@ -60,11 +60,11 @@ impl Move {
         match self {
             Self::Rename => to_new_names(shops, |old, new, _| vec![format!("topic rename {old} {new}")]).await,
             Self::Undelete => {
-                let undelete = |old: &str| vec![format!("topic delete {old}"), format!("restore --deleted {old}")];
+                let undelete = |old: &str| vec![format!("topic delete {old}"), format!("restore --deleted --topic {old}")];
                 for_each_topic(shops, |old, _, _| undelete(old)).await
             }
             Self::UndeleteAs => {
-                let undelete = |old: &str, new: &str| format!("restore --deleted {old} --as {new}");
+                let undelete = |old: &str, new: &str| format!("restore --deleted --topic {old} --as {new}");
                 to_new_names(shops, |old, new, _| vec![format!("topic delete {old}"), undelete(old, new)]).await
             }
             Self::Restore => {

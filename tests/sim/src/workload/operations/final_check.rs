@@ -30,7 +30,7 @@ const STORIES_MAX: usize = 3;
 /// A breach of the model.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// `stopped`, `unfinished`, `repeated` or `key-index`.
+    /// `stopped`, `unfinished`, `repeated`, `key-index`, `rename` or `trash`.
     pub class: &'static str,
     /// For people.
     pub text: String,
@@ -49,7 +49,8 @@ impl Operations {
         if timeout(OPERATOR_LIMIT, acting).await.is_err() {
             return vec![Finding::stopped(format!("the operator's action has not ended within {OPERATOR_LIMIT:?}"))];
         }
-        let mut findings = self.await_publishes().await;
+        let mut findings = std::mem::take(&mut self.shared.lock().findings);
+        findings.extend(self.await_publishes().await);
         let mut stopped_producers = Vec::new();
         for number in 0..TOPICS {
             stopped_producers.push(self.producers[number].lock().await);

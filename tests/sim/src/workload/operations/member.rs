@@ -38,7 +38,7 @@ pub(super) async fn run(operations: Operations, group: Group) {
 }
 
 async fn live(operations: &Operations, group: Group, rng: &mut SimRng) -> anyhow::Result<()> {
-    let stop = operations.shared.lock().stop_members.clone();
+    let stop = operations.shared.lock().stop_members[group].clone();
     let Some(joined) = stop.run_until_cancelled(join(operations, group)).await else { return Ok(()) };
     let mut consumer = joined?;
     let ends_at = Instant::now() + rng.ms(LIFETIME_MS);

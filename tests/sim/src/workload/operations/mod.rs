@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `model` | what must become of each record (pure) |
 //! | `producer`, `member` | the applications, which restart after any error |
-//! | `operator`, `of_groups`, `of_topics` | the actions, which run the steps of the real commands |
+//! | `operator`, `of_groups`, `of_names`, `of_topics` | the actions, which run the steps of the real commands |
 //! | `key_index` | that the index of one topic agrees with its log, whatever has happened to the topic |
 //! | `final_check` | that work goes on after the faults, and the verdict |
 
@@ -13,6 +13,7 @@ mod key_index;
 mod member;
 mod model;
 mod of_groups;
+mod of_names;
 mod of_topics;
 mod operator;
 mod producer;
@@ -66,8 +67,14 @@ struct Shared {
     /// The latest log of each name that was ever used.
     logs: BTreeMap<String, Log>,
     log_count: usize,
-    /// Asks the running members to close.
-    stop_members: CancellationToken,
+    /// The names that a rename or an undelete has left free.
+    former_names: Vec<String>,
+    /// Asks the running members of each group to close.
+    stop_members: BTreeMap<Group, CancellationToken>,
+    /// A planned fault may make the cluster purge its trash.
+    may_lose_trash: bool,
+    /// What the operator has seen go wrong.
+    findings: Vec<Finding>,
     /// The faults have ended, and so have the operator's actions and the members' crashes.
     is_calm: bool,
     counts: BTreeMap<String, u64>,
@@ -101,6 +108,15 @@ impl Shared {
         log
     }
 
+    /// Asks the running members of these groups to close. Their successors use the current names.
+    fn restart_members(&mut self, groups: &[Group]) {
+        for group in groups {
+            if let Some(stop) = self.stop_members.insert(*group, CancellationToken::new()) {
+                stop.cancel();
+            }
+        }
+    }
+
     /// A name that matches [`PATTERN`], and has not been used.
     fn new_name(&self) -> String {
         format!("orders.t{}", self.logs.len())
@@ -115,6 +131,7 @@ impl Operations {
 
     /// Creates the topics and the queue, and starts the applications. Returns the task of the operator.
     pub async fn begin(self, actions: Vec<Action>) -> JoinHandle<()> {
+        self.shared.lock().restart_members(&GROUPS);
         let operator = Operator::connect(&self).await;
         let queue = operator.client.queue(WORKERS);
         let changes = [(settings::KEY_ORDER, true.to_string()), (settings::LEASE, LEASE.as_millis().to_string())];
@@ -132,6 +149,11 @@ impl Operations {
             }
         }
         tokio::spawn(operator.run(actions))
+    }
+
+    /// Accepts that a deleted topic leaves the trash early, as on a full disk.
+    pub fn allow_loss_of_trash(&self) {
+        self.shared.lock().may_lose_trash = true;
     }
 
     /// The number of acknowledged records.

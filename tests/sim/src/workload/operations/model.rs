@@ -16,7 +16,7 @@ use std::{
 pub(super) type RecordId = usize;
 pub(super) type Group = &'static str;
 
-/// A topic from its creation on. An undelete keeps it; a copy and a new topic of the same name are others.
+/// A topic from its creation on. A rename and an undelete keep it; a copy and a new topic of the same name are others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Log(pub(super) usize);
 

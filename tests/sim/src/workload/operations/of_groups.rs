@@ -121,9 +121,9 @@ impl Operator {
 
     /// Gives the model the dead letters of all topics that there have been.
     pub(super) async fn read_letters(&self) -> anyhow::Result<()> {
-        let names: Vec<String> = self.operations.shared.lock().logs.keys().cloned().collect();
+        let logs = self.operations.shared.lock().logs.clone();
         let mut letters = Vec::new();
-        for name in names {
+        for (name, log) in logs {
             let name = DerivedTopic::dead_letters_of(&name);
             match self.admin.describe_topic(name.as_str()).await {
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) => continue,
@@ -132,7 +132,8 @@ impl Operator {
             let topic = self.client.dead_letters(name.as_str());
             let mut reader = topic.read(DeadLetterFilter::all()).await?;
             while let Some(letter) = reader.next().await? {
-                let location = letter.location();
+                // A dead letter must count once, whichever names its topic has had.
+                let location = format!("{log:?}/{}/{}", letter.partition(), letter.offset());
                 let group = GROUPS.into_iter().find(|group| *group == letter.metadata().group);
                 let found = group.zip(record_in(letter.value()));
                 let (group, record) = found.with_context(|| format!("{location} is no dead letter of the workload"))?;

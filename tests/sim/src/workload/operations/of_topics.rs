@@ -1,24 +1,21 @@
-//! The operator's actions on topics.
+//! The operator's actions on the settings and the records of topics.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use anyhow::ensure;
-use busbar_client::{ClientError, Reason, Record, StartAt, TopicChanges, TopicOptions, ops};
+use busbar_client::{ClientError, Reason, Record, StartAt, TopicChanges, TopicOptions};
 use busbar_proto::{GroupName, topic_configs::REMOTE_STORAGE};
 use busbar_views::{
     copy::{self, CopyOptions, Topics},
     reporter::Reporter as _,
-    restore,
     stored::{Reader, Stored},
-    topics::topic_id_text,
     trim::Trim,
 };
 use serde_json::json;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
 use super::{
-    AUDIT, BILLING, GROUPS, INDEXED, RETRY_DELAY, Topic,
+    AUDIT, BILLING, GROUPS, INDEXED, Topic,
     model::{Effect, Excuse, Group, Log, Place},
     operator::Operator,
     producer::LARGE_RECORD_BYTES,
@@ -29,11 +26,7 @@ use crate::{os, rng::SimRng, workload::REPLICAS};
 pub(super) const PARTITIONS: u32 = 2;
 const PARTITIONS_MAX: u32 = 4;
 /// The time between two commands of one action.
-const HESITATION_MS: Range<u64> = 0..3_000;
-/// The share of deletions that include the dead letters, their journal and the replay topics.
-const WITH_COMPANIONS_PERCENT: u64 = 40;
-/// After so many final refusals of an undelete, the operator believes that the topic is lost.
-const REFUSALS_MAX: u32 = 10;
+pub(super) const HESITATION_MS: Range<u64> = 0..3_000;
 const TRIM_AGE_MS: Range<u64> = 0..5_000;
 /// 0 is forever.
 const RETENTION_MS: [u64; 3] = [0, 2_000, 6_000];
@@ -65,108 +58,6 @@ impl Operator {
         }
     }
 
-    async fn delete(&self, name: &str) {
-        self.insist("delete the topic", || self.try_delete(name)).await;
-        self.note(&format!("has deleted {name}"));
-    }
-
-    async fn try_delete(&self, name: &str) -> Result<(), ClientError> {
-        match self.admin.delete_topic(name).await {
-            // An earlier attempt has succeeded.
-            Err(error) if error.reason() == Some(Reason::UnknownTopic) => Ok(()),
-            deleted => deleted,
-        }
-    }
-
-    pub(super) async fn recreate(&self, number: usize, rng: &mut SimRng) -> anyhow::Result<()> {
-        self.delete(&self.operations.topic(number).name).await;
-        sleep(rng.ms(HESITATION_MS)).await;
-        self.create_again(number).await;
-        Ok(())
-    }
-
-    /// Gives up the records of a deleted topic.
-    async fn create_again(&self, number: usize) {
-        let old = self.operations.topic(number);
-        self.operations.shared.lock().topics[number].is_changing = true;
-        // The new topic has no retention, so it would fill the quota.
-        self.insist("remove the quota", || self.remove_quota(&old.name)).await;
-        let log = self.create(number, &old.name).await;
-        self.excuse(Excuse::new(Effect::Loss, old.log));
-        self.operations.shared.lock().topics[number] = Topic::new(old.name, log);
-    }
-
-    pub(super) async fn undelete(&self, number: usize, rng: &mut SimRng) -> anyhow::Result<()> {
-        let topic = self.operations.topic(number);
-        // Several deleted topics may have the name.
-        let id = topic_id_text(&self.admin.describe_topic(topic.name.as_str()).await?.id);
-        let mut names = vec![topic.name.clone()];
-        if rng.percent(WITH_COMPANIONS_PERCENT) {
-            let prefix = format!("{}.", topic.name);
-            let all = self.admin.list_topics().await?;
-            names.extend(all.into_iter().map(|it| it.name).filter(|name| name.starts_with(&prefix)));
-        }
-        for name in names {
-            self.delete(&name).await;
-        }
-        sleep(rng.ms(HESITATION_MS)).await;
-
-        let started = match self.start_undelete(&id).await {
-            Ok(started) => started,
-            Err(refusal) => {
-                self.operations.count("refused-undeletes");
-                self.create_again(number).await;
-                return Err(refusal.into());
-            }
-        };
-        let running = restore::running_topics(&started);
-        self.insist("wait for the undelete", || restore::wait(&self.admin, &running, self)).await;
-        self.judge_undelete(&topic, &started);
-        Ok(())
-    }
-
-    async fn start_undelete(&self, id: &str) -> Result<ops::StartRestoreResponse, ClientError> {
-        let mut request = ops::RestoreRequest::default();
-        request.topics = vec![id.to_owned()];
-        request.deleted = true;
-        let mut refusals = 0;
-        loop {
-            let error = match self.admin.restores().start(&request).await {
-                Ok(started) => return Ok(started),
-                Err(error) => error,
-            };
-            self.note(&format!("can't undelete: {error}"));
-            refusals += u32::from(!error.is_retryable() && error.has_no_side_effects());
-            if refusals == REFUSALS_MAX {
-                return Err(error);
-            }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// A complete undelete changes nothing for the groups. Any other has reported that it may.
-    fn judge_undelete(&self, topic: &Topic, started: &ops::StartRestoreResponse) {
-        let ops::StartRestoreResponse { is_complete, groups, skipped, warnings, .. } = started;
-        let names: Vec<&str> = started.topics.iter().map(|it| it.name.as_str()).collect();
-        self.note(&format!("has undeleted {names:?}; complete: {is_complete}, {groups:?} {skipped:?} {warnings:?}"));
-        if !is_complete {
-            self.operations.count("incomplete-undeletes");
-            self.excuse(Excuse::new(Effect::Loss, topic.log));
-            self.excuse(Excuse::new(Effect::Repeat, topic.log));
-        }
-
-        // A group whose offset is moved up to the restored records gets no report of the removed ones.
-        let restored = started.topics.iter().filter(|it| it.name == topic.name).flat_map(|it| &it.partitions);
-        for group in GROUPS {
-            if groups.iter().any(|it| it.name == group && it.clamped_partitions > 0) {
-                for it in restored.clone() {
-                    let loss = Excuse::new(Effect::Loss, topic.log).of_group(group);
-                    self.excuse(loss.within(it.partition, 0..it.start_offset));
-                }
-            }
-        }
-    }
-
     pub(super) async fn grow(&self, number: usize) -> anyhow::Result<()> {
         let name = self.operations.topic(number).name;
         let partitions = self.admin.describe_topic(name.as_str()).await?.partitions.len() as u32;
@@ -189,7 +80,7 @@ impl Operator {
     }
 
     /// Follows the manual: an open copy, a stop of the applications, the last copy, and the deletion of the source.
-    pub(super) async fn rename(&self, number: usize, rng: &mut SimRng) -> anyhow::Result<()> {
+    pub(super) async fn copy(&self, number: usize, rng: &mut SimRng) -> anyhow::Result<()> {
         let source = self.operations.topic(number);
         let name = self.operations.shared.lock().new_name();
         let log = self.operations.shared.lock().add_log(&name);
@@ -201,19 +92,22 @@ impl Operator {
         sleep(rng.ms(HESITATION_MS)).await;
 
         let _producer = self.operations.producers[number].lock().await;
-        self.operations.shared.lock().stop_members.cancel();
+        self.operations.shared.lock().stop_members.values().for_each(|stop| stop.cancel());
         let _members = self.operations.members.write().await;
-        self.operations.shared.lock().stop_members = CancellationToken::new();
+        self.operations.shared.lock().restart_members(&GROUPS);
         self.note("has stopped the applications");
 
         let groups = self.insist("find the groups", || self.readers_of(&source.name)).await;
-        let last = CopyOptions { groups, ..CopyOptions::default() };
+        let carries_progress = self.insist("read the level", || self.is_at_level_15()).await;
+        let last = CopyOptions { groups, allow_data_loss: true, ..CopyOptions::default() };
         let copied = self.insist("finish the copy", || copy::run(&topics, &last)).await;
         self.note(&format!("{copied:?}"));
-        self.judge_copy(source.log, &copied);
+        self.judge_copy(source.log, &copied, carries_progress);
         self.insist("read the copy", || self.read_copies(&name, log)).await;
         // The deletion gives up only what the source had lost before it was copied.
         self.insist("describe the source", || self.excuse_removed(&source, &GROUPS)).await;
+        // The source takes its dead letters with it, and the model must know which records had one.
+        self.insist("read the dead letters", || self.read_letters()).await;
         self.delete(&source.name).await;
         self.operations.shared.lock().topics[number] = Topic::new(name.clone(), log);
         Ok(())
@@ -233,15 +127,17 @@ impl Operator {
         Ok(readers)
     }
 
-    /// A group repeats what it had finished out of order, and loses waiting replays after a warning.
-    fn judge_copy(&self, source: Log, copied: &copy::Copied) {
+    /// After a warning, a group loses its dead letters and waiting replays. Unless the copy `carries_progress`, the
+    /// group repeats what it had finished out of order.
+    fn judge_copy(&self, source: Log, copied: &copy::Copied, carries_progress: bool) {
         for group in GROUPS {
-            for position in copied.groups.iter().filter(|it| it.group == group).flat_map(|it| &it.partitions) {
+            let repeating = copied.groups.iter().filter(|it| it.group == group && !carries_progress);
+            for position in repeating.flat_map(|it| &it.partitions) {
                 let repeat = Excuse::new(Effect::Repeat, source).of_group(group);
                 self.excuse(repeat.within(position.partition, position.from..u64::MAX));
             }
-            let warning = format!("group {group} has unfinished replays");
-            if self.notes.lock().iter().any(|note| note.contains(&warning)) {
+            let warning = format!("warning: group {group} has ");
+            if self.notes.lock().iter().any(|note| note.starts_with(&warning)) {
                 self.excuse(Excuse::new(Effect::LossOfReplays, source).of_group(group));
             }
         }
@@ -304,7 +200,7 @@ impl Operator {
         Ok(())
     }
 
-    async fn remove_quota(&self, topic: &str) -> Result<(), ClientError> {
+    pub(super) async fn remove_quota(&self, topic: &str) -> Result<(), ClientError> {
         let policies = self.admin.policies();
         let name = quota_of(topic);
         let listed = policies.list().await?;

@@ -2,7 +2,8 @@
 
 use std::{fmt::Display, ops::Range};
 
-use busbar_client::{Admin, Client};
+use busbar_client::{Admin, Client, ClientError};
+use busbar_machine::catalog::FeatureLevel;
 use busbar_views::reporter::{Reporter, Step};
 use clap::ValueEnum;
 use parking_lot::Mutex;
@@ -18,13 +19,17 @@ const FOCUS_ACTIONS: usize = 4;
 /// What the operator may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Action {
-    /// Delete a topic, perhaps with its dead letters and replays, and undelete it
+    /// Rename a topic that is in use, perhaps to a former name of either topic
+    Rename,
+    /// Delete a topic, and undelete it, perhaps under another name
     Undelete,
+    /// Purge a topic, at once or from the trash, and create another of its name
+    Purge,
     /// Delete a topic, and create another of its name
     Recreate,
     /// Add a partition
     Grow,
-    /// Rename a topic that is in use, with `topic copy`
+    /// Replace a topic that is in use with a copy
     Copy,
     /// Trim a topic
     Trim,
@@ -86,10 +91,12 @@ impl Operator {
             self.operations
                 .note(format!("operator: {action:?}, with {} and {group}", self.operations.topic(topic).name));
             let done = match action {
+                Action::Rename => self.rename(topic, &mut rng).await,
+                Action::Purge => self.purge(topic, &mut rng).await,
                 Action::Undelete => self.undelete(topic, &mut rng).await,
                 Action::Recreate => self.recreate(topic, &mut rng).await,
                 Action::Grow => self.grow(topic).await,
-                Action::Copy => self.rename(topic, &mut rng).await,
+                Action::Copy => self.copy(topic, &mut rng).await,
                 Action::Trim => self.trim(topic, &mut rng).await,
                 Action::Retention => self.set_retention(topic, &mut rng).await,
                 Action::Quota => self.set_quota(topic).await,
@@ -120,6 +127,11 @@ impl Operator {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// The level may rise at any time, so only `true` stays valid.
+    pub(super) async fn is_at_level_15(&self) -> Result<bool, ClientError> {
+        Ok(self.client.monitoring().versions().await?.feature_level >= u32::from(FeatureLevel::V15))
     }
 
     pub(super) fn excuse(&self, excuse: Excuse) {

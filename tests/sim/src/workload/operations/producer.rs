@@ -26,7 +26,7 @@ pub(super) async fn run(operations: Operations, number: usize) {
     }
 }
 
-/// Publishes until an error, or until the topic is replaced.
+/// Publishes until an error, or until the topic is replaced or renamed.
 async fn produce(operations: &Operations, client: &Client, number: usize, rng: &mut SimRng) -> anyhow::Result<()> {
     let topic = operations.topic(number);
     let builder = client.producer(topic.name.as_str()).compression(Compression::None);
@@ -36,7 +36,7 @@ async fn produce(operations: &Operations, client: &Client, number: usize, rng: &
         let _running = operations.producers[number].lock().await;
         let current = operations.topic(number);
         // Otherwise it is unknown which log the producer has found under the name.
-        if current.is_changing || current.log != topic.log {
+        if current.is_changing || current.log != topic.log || current.name != topic.name {
             return Ok(());
         }
 
