@@ -71,7 +71,7 @@ fn rewind(mut group: SavedGroup, earlier: Option<&SavedGroup>) -> PinnedGroup {
     for (key, saved) in &mut group.offsets {
         let bare = |offset| {
             let committed = Committed { offset, state: Bytes::new(), record_time_ms: saved.committed.record_time_ms };
-            SavedOffset { committed, text: String::new() }
+            SavedOffset { committed, text: String::new(), passes: Vec::new() }
         };
         let safe = match earlier.and_then(|earlier| earlier.offsets.get(key)) {
             Some(earlier) if earlier.committed.offset <= saved.committed.offset => earlier.clone(),
@@ -108,6 +108,10 @@ pub(crate) fn fit(mut group: SavedGroup, targets: &Targets) -> (SavedGroup, u32)
     for (key, mut saved) in std::mem::take(&mut group.offsets) {
         let Some(&(key, range)) = targets.get(&key) else { continue };
         clamped += u32::from(!(range.start..=range.end).contains(&saved.committed.offset));
+        if saved.committed.offset > range.end {
+            // The passes may call offsets finished at which new records will be.
+            saved.passes.clear();
+        }
         saved.committed = clamp(&saved.committed, range);
         group.offsets.insert(key, saved);
     }
@@ -181,7 +185,7 @@ mod tests {
         let saved = |&(partition, offset): &(u32, u64)| {
             let key = PartitionKey { topic: TopicId::from_bytes([1; 16]), partition: PartitionId::new(partition) };
             let committed = Committed { offset: Offset::new(offset), state: "done".into(), record_time_ms: 3 };
-            (key, SavedOffset { committed, text: String::new() })
+            (key, SavedOffset { committed, text: String::new(), passes: Vec::new() })
         };
         let offsets = offsets.iter().map(saved).collect();
         SavedGroup {

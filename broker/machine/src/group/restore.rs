@@ -10,7 +10,7 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, Reason, Refusal, TopicId, l
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Canary, Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TOPIC_BYTES,
+    Canary, Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Pass, Position, ResetEntry, TOPIC_BYTES,
     TopicView,
     kafka::{ClassicGroup, KafkaGroup, OffsetMetadata},
     offsets::{check_committed, check_target},
@@ -44,6 +44,8 @@ pub enum GroupKind {
 const HAS_FILTER: u8 = 0x10;
 /// A bit beside the kind, which says that a canary follows the filter. Needs feature level 15.
 const HAS_CANARY: u8 = 0x20;
+/// A bit beside the kind, which says that the passes of each offset follow the offsets. Needs feature level 15.
+const HAS_PASSES: u8 = 0x40;
 
 /// A committed offset. It has no leader epoch, which would mean nothing in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,9 +54,11 @@ pub struct SavedOffset {
     pub committed: Committed,
     /// What a Kafka client has stored with the offset, or empty.
     pub text: String,
+    /// What the group has read again after resets, which a replay leaves out. Needs feature level 15.
+    pub passes: Vec<Pass>,
 }
 
-fields!(SavedOffset { committed, text });
+fields!(SavedOffset { committed, text } without passes);
 
 /// A group without its members and pending offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +77,20 @@ pub struct SavedGroup {
     pub offsets: BTreeMap<PartitionKey, SavedOffset>,
 }
 
+impl SavedGroup {
+    /// Removes what needs feature level 15. Returns whether the group had any of that.
+    pub fn remove_level_15_state(&mut self) -> bool {
+        let had_any = self.failed_canary.is_some() || self.has_passes();
+        self.failed_canary = None;
+        self.offsets.values_mut().for_each(|offset| offset.passes.clear());
+        had_any
+    }
+
+    fn has_passes(&self) -> bool {
+        self.offsets.values().any(|offset| !offset.passes.is_empty())
+    }
+}
+
 impl Field for SavedGroup {
     fn put(&self, out: &mut BytesMut) {
         let kind = match self.kind {
@@ -83,17 +101,21 @@ impl Field for SavedGroup {
         self.name.put(out);
         let filter_bit = if self.filter.is_some() { HAS_FILTER } else { 0 };
         let canary_bit = if self.failed_canary.is_some() { HAS_CANARY } else { 0 };
-        out.put_u8(kind | filter_bit | canary_bit);
+        let passes_bit = if self.has_passes() { HAS_PASSES } else { 0 };
+        out.put_u8(kind | filter_bit | canary_bit | passes_bit);
         self.filter.iter().for_each(|filter| filter.put(out));
         self.failed_canary.iter().for_each(|canary| canary.put(out));
         self.last_claim.put(out);
         self.offsets.put(out);
+        if self.has_passes() {
+            self.offsets.values().for_each(|offset| offset.passes.put(out));
+        }
     }
 
     fn get(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
         let name = Field::get(reader, "name")?;
         let byte = reader.byte("kind")?;
-        let kind = match byte & !(HAS_FILTER | HAS_CANARY) {
+        let kind = match byte & !(HAS_FILTER | HAS_CANARY | HAS_PASSES) {
             0 => GroupKind::Native,
             1 => GroupKind::Kafka,
             2 => GroupKind::Queue,
@@ -102,7 +124,13 @@ impl Field for SavedGroup {
         let filter = if byte & HAS_FILTER == 0 { None } else { Some(Field::get(reader, "filter")?) };
         let failed_canary = if byte & HAS_CANARY == 0 { None } else { Some(Field::get(reader, "canary")?) };
         let last_claim = Field::get(reader, "last_claim")?;
-        Ok(Self { name, kind, filter, failed_canary, last_claim, offsets: Field::get(reader, "offsets")? })
+        let mut offsets: BTreeMap<PartitionKey, SavedOffset> = Field::get(reader, "offsets")?;
+        if byte & HAS_PASSES != 0 {
+            for offset in offsets.values_mut() {
+                offset.passes = Field::get(reader, "passes")?;
+            }
+        }
+        Ok(Self { name, kind, filter, failed_canary, last_claim, offsets })
     }
 }
 
@@ -111,12 +139,14 @@ impl Field for SavedGroup {
 pub struct SavedGroups(pub Vec<SavedGroup>);
 
 impl SavedGroups {
-    /// Adds the canaries that `shard` has rolled back, so that a restore gives a failed version no records. Needs
-    /// feature level 15.
-    pub fn add_failed_canaries(&mut self, shard: &GroupShard) {
+    /// Adds what only feature level 15 can read: the passes in `shard`, and the canaries that it has rolled back.
+    pub fn add_level_15_state(&mut self, shard: &GroupShard) {
         for saved in &mut self.0 {
-            let canary = shard.group(&saved.name).and_then(Group::canary);
-            saved.failed_canary = canary.filter(|canary| canary.rollback.is_some()).cloned();
+            let Some(group) = shard.group(&saved.name) else { continue };
+            saved.failed_canary = group.canary().filter(|canary| canary.rollback.is_some()).cloned();
+            for (key, offset) in &mut saved.offsets {
+                offset.passes = group.partitions.get(key).map(|at| at.passes.clone()).unwrap_or_default();
+            }
         }
     }
 
@@ -154,7 +184,7 @@ pub(super) fn save<'a>(
     let save_offset = |(key, position): (&PartitionKey, &Position)| {
         let committed = position.committed.clone().filter(|_| keeps(key.topic))?;
         let text = position.metadata.as_ref().map(|metadata| metadata.text.clone()).unwrap_or_default();
-        Some((*key, SavedOffset { committed, text }))
+        Some((*key, SavedOffset { committed, text, passes: Vec::new() }))
     };
     let save_group = |(name, group): (&GroupName, &Group)| {
         let kind = match group.membership {
@@ -171,7 +201,11 @@ pub(super) fn save<'a>(
 
 /// Gives a group the saved offsets that it lacks, and creates the group if needed.
 pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Outcome, Refusal> {
-    let RestoreGroup { group, topics, now_ms } = command;
+    let RestoreGroup { mut group, topics, now_ms } = command;
+    if !shard.limits.has_level_15 {
+        // The checkpoint of such a shard has no place for passes.
+        group.offsets.values_mut().for_each(|offset| offset.passes.clear());
+    }
     let SavedGroup { name, kind, filter, failed_canary, last_claim, offsets } = group;
     topic_view::check_view(shard, &topics)?;
     let known = shard.groups.get(&name);
@@ -199,10 +233,11 @@ pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Out
         group.last_claim = group.last_claim.max(floor);
         group.idle_since_ms = now_ms;
         let keys: Vec<PartitionKey> = offsets.iter().map(|(key, _)| *key).collect();
-        for (key, Position { committed, metadata, .. }) in offsets {
+        for (key, Position { committed, metadata, passes, .. }) in offsets {
             let Some(committed) = committed else { continue };
             group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
             group.set_metadata(key, metadata);
+            group.set_passes(key, passes);
         }
         // A member that has joined during the restore has found no offsets.
         group.restart_readers(keys.into_iter());
@@ -277,6 +312,6 @@ fn check_restore(
 impl SavedOffset {
     fn position(self) -> Position {
         let metadata = (!self.text.is_empty()).then(|| OffsetMetadata { text: self.text, ..OffsetMetadata::default() });
-        Position { committed: Some(self.committed), metadata, ..Position::default() }
+        Position { committed: Some(self.committed), metadata, passes: self.passes, ..Position::default() }
     }
 }

@@ -6,7 +6,7 @@ use busbar_machine::{
         RelationCommand, RemoteConfig, RestoreCommand, RestoredTopic, TopicConfig, TopicDescription,
     },
     group::{
-        self, Canary, CanaryRollback, CanaryRule, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup,
+        self, Canary, CanaryRollback, CanaryRule, Committed, GroupKind, GroupShard, Join, PartitionKey, Pass, RestoreGroup,
         SavedGroup, SavedGroups, SavedOffset, TopicInfo, TopicView,
     },
     remote::{Announcement, Backup, ObjectId, OffsetRange},
@@ -368,7 +368,7 @@ fn view() -> TopicView {
 fn saved(name: &str, kind: GroupKind, offset: u64) -> SavedGroup {
     let committed = Committed { offset: Offset::new(offset), state: Bytes::from_static(b"s"), record_time_ms: 3 };
     let key = PartitionKey { topic: TOPIC, partition: PartitionId::new(0) };
-    let offsets = [(key, SavedOffset { committed, text: "m".to_owned() })].into();
+    let offsets = [(key, SavedOffset { committed, text: "m".to_owned(), passes: Vec::new() })].into();
     SavedGroup {
         name: name.parse().unwrap(),
         kind,
@@ -411,7 +411,7 @@ fn a_canarys_rollback_is_restored_unless_the_group_has_worked_here() {
 
     let mut backup = shard.save(|_| true);
     assert_eq!(backup.0[0].failed_canary, None, "release 0.7.0 reads it");
-    backup.add_failed_canaries(&shard);
+    backup.add_level_15_state(&shard);
     assert_eq!(SavedGroups::decode(&backup.encode()).unwrap().0[0].failed_canary, Some(canary));
 
     // An operator lifts the rollback, and then restores another topic of the group.
@@ -425,6 +425,29 @@ fn a_canarys_rollback_is_restored_unless_the_group_has_worked_here() {
     let _ = shard.apply(group::Command::Restore(Box::new(command))).into_result().unwrap();
     let group = shard.group(&failed.name).unwrap();
     assert_eq!((group.partitions().len(), group.canary()), (2, None));
+}
+
+#[test]
+fn a_groups_passes_are_restored_from_level_15() {
+    let mut group = saved("a", GroupKind::Native, 4);
+    let pass = Pass { claim: ClaimId::new(2), start: (Offset::new(1), Bytes::new()), end: None };
+    group.offsets.values_mut().for_each(|offset| offset.passes = vec![pass.clone()]);
+    let backed_up = |shard: &GroupShard| {
+        let mut backup = shard.save(|_| true);
+        backup.add_level_15_state(shard);
+        SavedGroups::decode(&backup.encode()).unwrap().0.remove(0).offsets
+    };
+
+    let mut old = GroupShard::new();
+    restore(&mut old, group.clone());
+    assert_eq!(backed_up(&old), saved("a", GroupKind::Native, 4).offsets);
+
+    let mut shard = GroupShard::new();
+    for raise in [group::Command::RaiseToLevel14, group::Command::RaiseToLevel15] {
+        let _ = shard.apply(raise).into_result().unwrap();
+    }
+    restore(&mut shard, group.clone());
+    assert_eq!(backed_up(&shard), group.offsets);
 }
 
 #[test]

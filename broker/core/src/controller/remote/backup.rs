@@ -307,7 +307,7 @@ impl Keeper<'_> {
             let mut saved = dropped.add_to(saved, is_needed);
             saved.0.iter_mut().for_each(drop_leases);
             if catalog.feature_level() >= FeatureLevel::V15 {
-                saved.add_failed_canaries(&machine);
+                saved.add_level_15_state(&machine);
             }
 
             let saved_topics = dropped.topics().filter_map(|id| Some((id, deleted.version_of(id)?))).collect();

@@ -39,8 +39,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const SETS_MAX: usize = 8;
 /// The proposals to one shard in flight.
 const PROPOSALS_MAX: usize = 16;
-/// The offsets in one proposal. With the largest delivery states they fit into an entry.
+/// The offsets in one proposal.
 const OFFSETS_PER_PROPOSAL_MAX: usize = 128;
+/// The delivery states that a proposal may have before its last one. With the largest of those, it fits into an entry.
+const STATE_BYTES_PER_PROPOSAL: usize = 1 << 20;
 /// The topics that a shard restores together. Their ids fit into a command of the catalog.
 const TOPICS_MAX: usize = 1_000;
 /// An election is no failure to tell the operator of, unless a step fails this often.
@@ -262,16 +264,31 @@ async fn offset_backups(
 
 /// The group in parts that each fit into a proposal.
 fn split(mut group: SavedGroup) -> Vec<SavedGroup> {
-    let offsets: Vec<_> = std::mem::take(&mut group.offsets).into_iter().collect();
-    let part = |some: &[_]| SavedGroup { offsets: some.iter().cloned().collect(), ..group.clone() };
-    offsets.chunks(OFFSETS_PER_PROPOSAL_MAX).map(part).collect()
+    let mut parts: Vec<SavedGroup> = Vec::new();
+    let mut state_bytes = 0;
+    for (key, offset) in std::mem::take(&mut group.offsets) {
+        let has_room = |part: &&mut SavedGroup| {
+            part.offsets.len() < OFFSETS_PER_PROPOSAL_MAX && state_bytes < STATE_BYTES_PER_PROPOSAL
+        };
+        let bytes = offset.committed.state.len();
+        if let Some(part) = parts.last_mut().filter(has_room) {
+            part.offsets.insert(key, offset);
+            state_bytes += bytes;
+        } else {
+            parts.push(SavedGroup { offsets: [(key, offset)].into(), ..group.clone() });
+            state_bytes = bytes;
+        }
+    }
+    parts
 }
 
 async fn propose(node: &LocalNode, shard: &Shard, mut group: SavedGroup) -> Result<(), Refusal> {
     shard.reach_level_14().await?;
-    if node.catalog.read(Catalog::feature_level) < FeatureLevel::V15 && group.failed_canary.take().is_some() {
+    if node.catalog.read(Catalog::feature_level) >= FeatureLevel::V15 {
+        shard.reach_level_15().await?;
+    } else if group.remove_level_15_state() {
         // A replica of the previous release could not decode the command.
-        tracing::warn!(group = %group.name, "a canary's rollback is not restored below feature level 15");
+        tracing::warn!(group = %group.name, "below feature level 15, a restore omits canary rollbacks and past resets");
     }
     let ids = group.offsets.keys().map(|key| key.topic);
     let topics = node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids)).ok_or_else(no_leader)?;
@@ -314,4 +331,32 @@ async fn failed(node: &LocalNode, topics: &[TopicId], retries: &mut Retries, err
     }
 
     tokio::time::sleep(wait).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_machine::group::{Committed, GroupKind, SavedOffset};
+    use busbar_proto::{ClaimId, Offset, limits};
+
+    use super::*;
+
+    #[test]
+    fn a_queue_with_large_states_is_restored_in_parts_that_fit_an_entry() {
+        let saved = |(partition, state_bytes): (u32, usize)| {
+            let key = PartitionKey { topic: TopicId::from_bytes([1; 16]), partition: PartitionId::new(partition) };
+            let committed = Committed { offset: Offset::ZERO, state: vec![0; state_bytes].into(), record_time_ms: 0 };
+            (key, SavedOffset { committed, text: String::new(), passes: Vec::new() })
+        };
+        let sizes = [limits::QUEUE_STATE_BYTES_MAX; 2].into_iter().chain([0; OFFSETS_PER_PROPOSAL_MAX + 1]);
+        let group = SavedGroup {
+            name: "q".parse().unwrap(),
+            kind: GroupKind::Queue,
+            filter: None,
+            failed_canary: None,
+            last_claim: ClaimId::new(1),
+            offsets: (0..).zip(sizes).map(saved).collect(),
+        };
+        let counts: Vec<_> = split(group).iter().map(|part| part.offsets.len()).collect();
+        assert_eq!(counts, [1, 1, OFFSETS_PER_PROPOSAL_MAX, 1]);
+    }
 }
