@@ -6,8 +6,8 @@ use busbar_machine::{
         RelationCommand, RemoteConfig, RestoreCommand, RestoredTopic, TopicConfig, TopicDescription,
     },
     group::{
-        self, Canary, CanaryRollback, CanaryRule, Committed, GroupKind, GroupShard, Join, PartitionKey, Pass, RestoreGroup,
-        SavedGroup, SavedGroups, SavedOffset, TopicInfo, TopicView,
+        self, Canary, CanaryRollback, CanaryRule, Committed, GroupKind, GroupShard, Join, PartitionKey, Pass,
+        RestoreGroup, SavedGroup, SavedGroups, SavedOffset, TopicInfo, TopicView,
     },
     remote::{Announcement, Backup, ObjectId, OffsetRange},
 };

@@ -60,7 +60,8 @@ impl Move {
         match self {
             Self::Rename => to_new_names(shops, |old, new, _| vec![format!("topic rename {old} {new}")]).await,
             Self::Undelete => {
-                let undelete = |old: &str| vec![format!("topic delete {old}"), format!("restore --deleted --topic {old}")];
+                let undelete =
+                    |old: &str| vec![format!("topic delete {old}"), format!("restore --deleted --topic {old}")];
                 for_each_topic(shops, |old, _, _| undelete(old)).await
             }
             Self::UndeleteAs => {

@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use busbar_client::{
     ClientError, Condition, ConsumedRecord, DeadLetterFilter, Job, KeyError, Reason, Record, UpdateError,
 };
+use busbar_proto::topic_configs::HISTORY_TRUNCATED;
 use busbar_tests::wait::within;
 
 use super::shop::{
@@ -19,8 +20,8 @@ pub(super) type Findings = BTreeMap<&'static str, String>;
 
 /// A part of each result in a shop that was not moved. So no probe is equal only because it has found nothing.
 const UNMOVED: &[(&str, &str)] = &[
-    ("records", r#"["scheduled", "done", "bad-replayed", "bad-pending", "foreign", "open"]"#),
-    ("offsets", "[50, 51, 52, 53, 54, 55]"),
+    ("records", r#"["bad-reread", "scheduled", "done", "bad-replayed", "bad-pending", "foreign", "open"]"#),
+    ("offsets", "[50, 51, 52, 53, 54, 55, 56]"),
     ("headers", "region"),
     ("settings", "retention.ms=604800000"),
     ("rights", "[true, true, false]"),
@@ -28,7 +29,7 @@ const UNMOVED: &[(&str, &str)] = &[
     ("pauses", "true"),
     ("groups' progress", r#"(["open"], 1)"#),
     ("queues' progress", r#"(["open"], 2)"#),
-    ("dead letters", r#"([("bad-pending", false), ("bad-replayed", true)], true)"#),
+    ("dead letters", r#"([("bad-pending", false), ("bad-replayed", true), ("bad-reread", false)], ["bad-pending"])"#),
     ("waiting replays", r#"["bad-replayed"]"#),
     ("timers", r#"["kept", "replacement", "tombstone"]"#),
     ("keys' histories", r#"(["10", "7"], "truncated")"#),
@@ -83,7 +84,9 @@ async fn configured(shop: &Shop) -> anyhow::Result<Findings> {
     let admin = shop.site.client.admin();
     let mut settings = Vec::new();
     for topic in TOPICS {
-        let entries = admin.topic_configs().describe(shop.topic(topic)).await?;
+        let mut entries = admin.topic_configs().describe(shop.topic(topic)).await?;
+        // A copy starts at offset 0, so this config stands for its source's trim. Another probe checks its effect.
+        entries.retain(|entry| entry.name != HISTORY_TRUNCATED);
         settings.extend(entries.iter().map(|entry| format!("{topic} {}={}", entry.name, entry.value)));
     }
     let filter = admin.describe_group(shop.group(ORDERS)).await?.filter.and_then(|filter| filter.expression);
@@ -111,20 +114,21 @@ async fn dead_letters(shop: &Shop) -> anyhow::Result<Vec<(String, bool)>> {
 
 async fn orders(shop: &Shop) -> anyhow::Result<Findings> {
     const PENDING: &str = "bad-pending";
+    const WAITING: &str = "bad-replayed";
 
     let letters = dead_letters(shop).await?;
     let mut awaited = None;
     if !letters.is_empty() {
         let topic = shop.site.client.dead_letters(shop.dead_letter_topic());
         let report = topic.replay(DeadLetterFilter::pending(), None).await?;
-        // This replay is stored behind the waiting one, so the member has had both once it has had this one.
+        // This replay is stored last, so the member has had all others once it has had this one.
         awaited = (report.replayed() > 0).then_some(PENDING);
     }
     let work = shop.work(ORDERS, 1, awaited).await?;
-    let (replayed_now, waiting): (Vec<_>, Vec<_>) = work.replays.into_iter().partition(|value| value == PENDING);
+    let (waiting, replayed_now): (Vec<_>, Vec<_>) = work.replays.into_iter().partition(|value| value == WAITING);
     Ok(Findings::from([
         found("groups' progress", (work.records, work.unfinished)),
-        found("dead letters", (letters, replayed_now.len() == 1)),
+        found("dead letters", (letters, replayed_now)),
         found("waiting replays", waiting),
     ]))
 }

@@ -2,7 +2,7 @@
 //!
 //! | topic | state |
 //! |---|---|
-//! | `orders` | a trimmed start, a named producer, an idempotency key, and rights. Its group has a stored filter, finished records behind a scheduled one, a dead letter, and a waiting replay. |
+//! | `orders` | a trimmed start, a named producer, an idempotency key, and rights. Its group has a stored filter, finished records behind a scheduled one, a dead letter, one whose record it has finished after a reset, and a waiting replay. |
 //! | `jobs` | remote storage, and a queue with a scheduled job, one in a backoff, and a finished one behind them |
 //! | `accounts` | a key index, a truncated history, a version, a held lock and a released one |
 //! | `timers` | compaction, and a group that has read a kept, a replaced and a cancelled timer |
@@ -138,6 +138,11 @@ impl Shop {
         self.trim(&topic).await?;
 
         let producer = client.producer(topic.as_str()).name(self.producer_name()).build().await?;
+        producer.send_and_wait(order("bad-reread")).await?;
+        self.work(ORDERS, 0, Some("bad-reread")).await?;
+        self.site.run(&format!("group reset {} --to earliest", self.group(ORDERS))).await?;
+        self.work_with(ORDERS, 0, Some("bad-reread"), |received| Ok(received.ack()?)).await?;
+
         producer.send_and_wait(order("scheduled").deliver_after(HOUR)).await?;
         producer.publish_once(IDEMPOTENCY_KEY, order("done")).await?;
         for value in ["bad-replayed", "bad-pending"] {
@@ -209,6 +214,16 @@ impl Shop {
 
     /// Runs a member of the topic's group until it has had `awaited`, and at most `left` records are unfinished.
     pub(super) async fn work(&self, topic: &str, left: u64, awaited: Option<&str>) -> anyhow::Result<Work> {
+        self.work_with(topic, left, awaited, settle_by_value).await
+    }
+
+    async fn work_with(
+        &self,
+        topic: &str,
+        left: u64,
+        awaited: Option<&str>,
+        settle: fn(Received) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Work> {
         let mut member = self.join(topic).await?;
         let mut work = Work { records: Vec::new(), replays: Vec::new(), unfinished: 0 };
         let working = async {
@@ -264,7 +279,7 @@ pub(super) fn text(record: &ConsumedRecord) -> String {
     if record.is_null() { "tombstone".to_owned() } else { String::from_utf8_lossy(record.value()).into_owned() }
 }
 
-fn settle(received: Received) -> anyhow::Result<()> {
+fn settle_by_value(received: Received) -> anyhow::Result<()> {
     let value = text(&received);
     if value.starts_with("bad") && !received.is_replay() {
         received.reject(value)?;

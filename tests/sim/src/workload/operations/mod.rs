@@ -71,7 +71,7 @@ struct Shared {
     former_names: Vec<String>,
     /// Asks the running members of each group to close.
     stop_members: BTreeMap<Group, CancellationToken>,
-    /// A planned fault may make the cluster purge its trash.
+    /// A planned fault or an open transaction may make the cluster purge its trash.
     may_lose_trash: bool,
     /// What the operator has seen go wrong.
     findings: Vec<Finding>,

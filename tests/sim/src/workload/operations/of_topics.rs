@@ -227,6 +227,8 @@ impl Operator {
         let client = self.operations.workload.client().await;
         let id = format!("abandoned-{}", self.operations.workload.next_process());
         let mut producer = client.transactional_producer().id(id).timeout(TRANSACTION_TIMEOUT).build().await?;
+        // The trash gives way to a transaction whose marker it holds up.
+        self.operations.allow_loss_of_trash();
         let mut transaction = producer.begin().await?;
         transaction.send(&name, Record::new("never")).await?.await?;
         // Dropping it would abort it.
