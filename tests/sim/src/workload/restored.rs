@@ -21,17 +21,14 @@ impl Workload {
     }
 }
 
-/// Repeats the deletions until no topic is left, because those without remote storage have a backup.
+/// Deletes all topics, because those without remote storage have a backup. This goes on until the run ends, because the
+/// trash sets dead letters aside as a new topic when their own deletion has failed.
 pub async fn delete_topics(workload: Workload) {
     let admin = workload.client().await.admin();
     loop {
         // The target of a split or shadow can't be deleted. Without the policy, this fails.
         let _ = admin.policies().delete(policies::NAME).await;
-        let listed = admin.list_topics().await;
-        if listed.as_ref().is_ok_and(Vec::is_empty) {
-            return;
-        }
-        for topic in listed.unwrap_or_default() {
+        for topic in admin.list_topics().await.unwrap_or_default() {
             let deleted = admin.delete_topic(&topic.name).await;
             tracing::debug!(topic.name, ?deleted, "a deletion has ended");
         }
