@@ -7,7 +7,7 @@
 //!
 //! A node counts as failed if it was off, frozen or cut off from all peers throughout the request. For partitions, it
 //! also counts as failed if its disk had been below the reserve for [`NOTICE_TIME`] by then. A status that is marked as
-//! possibly stale is not judged.
+//! possibly stale is not judged. Nor is a topic in the trash, which the status leaves out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,6 +19,7 @@ use busbar_broker::{
     cluster::read_barrier::{Freshness, ReadWait},
     service::{Broker, ClientProtocol, RequestContext},
 };
+use busbar_machine::catalog::Catalog;
 use busbar_proto::{GroupId, NodeId};
 use busbar_raft::GroupHandle;
 use busbar_views::tolerance::ToleratedFailures;
@@ -49,6 +50,7 @@ pub struct HonestStatus {
     nodes: BTreeMap<MachineId, NodeId>,
     last_reachable: BTreeMap<NodeId, Duration>,
     last_with_space: BTreeMap<NodeId, Duration>,
+    last_in_trash: BTreeMap<GroupId, Duration>,
     /// The number of statuses that were judged, and of those that claimed a margin for the partitions.
     judged: u64,
     with_margin: u64,
@@ -112,6 +114,8 @@ impl HonestStatus {
             if machine.disk.has_space() {
                 self.last_with_space.insert(*node, world.now());
             }
+            let trashed = machine.node().map(|node| node.broker().catalog().read(groups_in_trash)).unwrap_or_default();
+            self.last_in_trash.extend(trashed.into_iter().map(|group| (group, world.now())));
         }
     }
 
@@ -132,7 +136,9 @@ impl HonestStatus {
         let reachable = seen_since(&self.last_reachable, request.at);
         let with_space = &reachable & &seen_since(&self.last_with_space, request.at.saturating_sub(NOTICE_TIME));
         let of_catalog = (GroupId::CATALOG, claim.tolerated.catalog, &reachable);
-        let of_partitions = claim.groups.iter().map(|group| (*group, claim.tolerated.partitions, &with_space));
+        let was_live = |group: &&GroupId| self.last_in_trash.get(*group).is_none_or(|at| *at < request.at);
+        let of_partitions =
+            claim.groups.iter().filter(was_live).map(|group| (*group, claim.tolerated.partitions, &with_space));
 
         let voters_now = voters_by_group(machines);
         for (group, claimed, working) in of_partitions.chain([of_catalog]) {
@@ -187,6 +193,11 @@ async fn ask(broker: Arc<Broker>) -> Option<Claim> {
     let cluster = broker.describe.cluster(&context).await.ok()?;
     let placement = broker.placement.describe(&context).await.ok()?;
     Some(Claim { tolerated: ToleratedFailures::new(&cluster, &placement), groups: &groups_before & &groups() })
+}
+
+fn groups_in_trash(catalog: &Catalog) -> Vec<GroupId> {
+    let sets = catalog.topics().trash().values().flat_map(|trashed| catalog.placement().sets_of(&trashed.topic));
+    sets.map(|set| set.group).collect()
 }
 
 fn seen_since(last_seen: &BTreeMap<NodeId, Duration>, time: Duration) -> Nodes {
