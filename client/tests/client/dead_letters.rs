@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use busbar_client::{
     Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, GroupReplay, Reason, Record, ReplayReport,
-    TopicChanges, partition_of_key,
+    TopicChanges, TopicId, ops, partition_of_key,
 };
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -321,4 +321,59 @@ async fn dead_letters_return_to_a_topic_with_a_key_index_by_key() {
         want[partition_of_key(key.as_bytes(), 2) as usize].push(key.clone());
     }
     assert_eq!(cluster.values_by_partition("t"), want);
+}
+
+/// Appends the metadata of a dead letter from partition 0 of `topic`.
+fn given_up(record: Record, topic: &'static str, id: Option<TopicId>, offset: u64) -> Record {
+    let mut letter = record.header("busbar-dlq-group", "billing").header("busbar-dlq-topic", topic);
+    if let Some(id) = id {
+        letter = letter.header("busbar-dlq-topic-id", id.to_string());
+    }
+    letter.header("busbar-dlq-partition", "0").header("busbar-dlq-offset", offset.to_string())
+}
+
+async fn store_letters(client: &Client, letters: impl IntoIterator<Item = Record>) {
+    let producer = client.producer("t.dlq").build().await.expect("a producer");
+    for letter in letters {
+        soon("delivery", producer.send_and_wait(letter)).await.expect("stored");
+    }
+}
+
+const EARLIER: TopicId = TopicId::from_bytes([0xee; 16]);
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_letter_reaches_a_topic_with_another_id_only_if_that_was_restored_from_its_own() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("t.dlq", 1);
+    // An older client has given up a dead letter, so the id in the record's own headers is not that of its topic.
+    let nested = given_up(given_up(Record::new("by name"), "u", Some(EARLIER), 0), "t", None, 0);
+    store_letters(&client, [given_up(Record::new("by id"), "former", Some(EARLIER), 0), nested]).await;
+    let dead = client.dead_letters("t.dlq");
+
+    let report = soon("the replay", dead.republish(DeadLetterFilter::pending())).await.expect("replayed");
+    assert_eq!((report.replayed(), report.homeless), (1, 1));
+
+    let mut ancestor = ops::TopicAncestor::default();
+    ancestor.topic_id = EARLIER.as_bytes().to_vec().into();
+    cluster.edit_all(|state| state.ancestors.push(ancestor));
+    soon("the replay", dead.republish(DeadLetterFilter::pending().of_topic("t"))).await.expect("replayed");
+    assert_eq!(cluster.values(0), ["by name", "by id"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_that_compaction_has_removed_is_not_replayed_but_a_tombstone_is() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("t.dlq", 1);
+    cluster.fill(0, 3, 1);
+    cluster.edit(0, |partition| partition.log.compacted.extend([0, 1]));
+    cluster.edit_all(|state| state.topics.get_mut("t").expect("topic t").compacted = true);
+    let letters = [(Record::new("deleted since").key("a"), 0), (Record::tombstone("b"), 1)];
+    store_letters(&client, letters.map(|(record, offset)| given_up(record, "t", None, offset))).await;
+
+    let dead = client.dead_letters("t.dlq");
+    for (offset, want) in [(0, (0, 1)), (1, (1, 0))] {
+        let plan = dead.plan_republish(DeadLetterFilter::pending().at_offset(offset));
+        let report = soon("the plan", plan).await.expect("a plan");
+        assert_eq!((report.replayed(), report.superseded), want, "{offset}");
+    }
 }
