@@ -314,6 +314,7 @@ fn a_shared_topic_stays_linked_and_hidden_when_its_owner_is_renamed() {
     let owners = site.0.topics().owners_of(letters.id).map(|(owner, link)| (owner.name.as_str(), link.tie));
     assert_eq!(Vec::from_iter(owners), [("u", Tie::Dedicated), ("other", Tie::Approved)]);
     assert!(site.0.hides_from_patterns(letters));
+    assert_eq!(site.0.topics().leftovers_of("t"), [letters]);
 }
 
 #[test]

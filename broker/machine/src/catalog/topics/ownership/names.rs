@@ -79,9 +79,14 @@ impl Topics {
         };
         let outgrown: Vec<TopicId> = renamed.iter().copied().chain(owned).filter(has_outgrown_name).collect();
 
-        if let Source::Stored(table) = &mut self.ownership {
-            for id in outgrown {
+        for id in outgrown {
+            if let Source::Stored(table) = &mut self.ownership {
                 table.end_derivation(id);
+            }
+            // Rights follow the name that a shared topic keeps, so the next topic of its owner's old name must not take
+            // over its records.
+            if self.by_id(id).is_some_and(|topic| topic.left_over_from.is_none()) {
+                self.mark_if_orphaned(id);
             }
         }
         for id in renamed {
