@@ -66,6 +66,20 @@ test("a topic is created, changed and deleted", async () => {
   assert.equal((await described()).retention_ms, 3_600_000);
 });
 
+test("a topic is renamed after a preview", async () => {
+  await createTopic("before");
+  await createTopic("before.dlq");
+  const page = await open("topics/before");
+  await click(page, "Rename");
+  await page.getByRole("dialog").getByLabel("New name").fill("after");
+  await click(page.getByRole("dialog"), "Preview");
+  const preview = page.getByRole("dialog", { name: "Rename before to after?" });
+  await shows(preview, "before.dlq becomes after.dlq");
+  await click(preview, "Rename topic");
+  await shows(page, "Renamed the topic before to after");
+  assert((await cluster.run(["topic", "list"]))[0].topics.some(({ name }) => name === "after.dlq"));
+});
+
 test("records are published, browsed and tailed, and stay text", async () => {
   await createTopic("notes");
   await cluster.publish("notes", [

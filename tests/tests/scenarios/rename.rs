@@ -7,8 +7,16 @@ use anyhow::{Context as _, ensure};
 use busbar_client::{
     Client, GroupConsumer, MemoryOutbox, Permission, PullOptions, Received, Record, StartAt, TopicOptions,
 };
+use busbar_kafka::{
+    ErrorCode, Uuid,
+    messages::{
+        fetch::{FetchPartition, FetchRequest, FetchTopic},
+        metadata::{MetadataRequest, MetadataRequestTopic},
+    },
+};
 use busbar_tests::{
     cli::Busbar,
+    kafka::KafkaClient,
     process::ProcessCluster,
     secure::create_user,
     topic,
@@ -101,6 +109,30 @@ async fn only_an_administrator_renames_and_an_open_stream_loses_its_right() -> a
     for error in [refusal.to_string(), unknown.to_string()] {
         ensure!(!error.contains("secret"), "the hidden name is shown: {error}");
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kafka_client_is_sent_to_the_metadata_and_does_not_create_the_old_name() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_kafka(1, &[("kafka.auto_create_topics", "true")]).await?;
+    let client = cluster.client().await?;
+    create(&client, "a").await?;
+    let topic_id = Uuid(client.admin().describe_topic("a").await?.id[..].try_into()?);
+    let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+    let mut fetch = async || {
+        let partitions = vec![FetchPartition { partition_max_bytes: 1 << 20, ..Default::default() }];
+        let topics = vec![FetchTopic { topic_id, partitions, ..Default::default() }];
+        let response = kafka.call(13, FetchRequest { topics, ..Default::default() }).await?;
+        anyhow::Ok(response.responses[0].partitions[0].error_code)
+    };
+
+    assert_eq!(fetch().await?, ErrorCode::NONE);
+    client.admin().rename_topic("a", "b").await?;
+    assert_eq!([fetch().await?, fetch().await?], [ErrorCode::UNKNOWN_TOPIC_ID, ErrorCode::NONE]);
+
+    let topics = Some(vec![MetadataRequestTopic { name: Some("a".into()), ..Default::default() }]);
+    let request = MetadataRequest { topics, allow_auto_topic_creation: true, ..Default::default() };
+    assert_eq!(kafka.call(12, request).await?.topics[0].error_code, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
     cluster.finish().await
 }
 
