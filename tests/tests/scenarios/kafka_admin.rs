@@ -160,6 +160,16 @@ async fn topics_are_checked_created_and_deleted() -> anyhow::Result<()> {
     let by_name = DeleteTopicsRequest { topic_names: vec!["first".into(), "t".into()], ..Default::default() };
     let codes: Vec<_> = kafka.call(1, by_name).await?.responses.iter().map(|result| result.error_code).collect();
     assert_eq!(codes, [ErrorCode::NONE, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION]);
+
+    // The dead letters go into the trash with their topic, and can still be deleted once.
+    for name in ["t", "t.dlq"] {
+        assert_eq!(create(&mut kafka, topic(name, &[])).await?.error_code, ErrorCode::NONE);
+    }
+    let gone = ErrorCode::UNKNOWN_TOPIC_OR_PARTITION;
+    for (name, code) in [("t", ErrorCode::NONE), ("t.dlq", ErrorCode::NONE), ("t.dlq", gone)] {
+        let request = DeleteTopicsRequest { topic_names: vec![name.into()], ..Default::default() };
+        assert_eq!(kafka.call(1, request).await?.responses[0].error_code, code, "{name}");
+    }
     cluster.finish().await
 }
 

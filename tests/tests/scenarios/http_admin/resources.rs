@@ -49,6 +49,11 @@ async fn topics_are_created_paged_changed_described_and_deleted() -> anyhow::Res
     }
 
     assert_eq!(api.expect(200, "DELETE /v1/topics/c").await?["deleted"], "c");
+    assert_eq!(api.get("/v1/deleted-topics").await?["topics"][0]["in_trash"], true);
+    let undeleted = api.expect(200, r#"POST /v1/deleted-topics/c/undelete {"new_name":"c2"}"#).await?;
+    assert_eq!(undeleted["topics"], json!(["c2"]));
+    api.expect(200, "DELETE /v1/topics/c2?purge=true").await?;
+    api.expect(404, "DELETE /v1/deleted-topics/c2").await?;
     for (status, reason, request) in [
         (409, "TOPIC_EXISTS", r#"POST /v1/topics {"name":"a","replicas":1}"#),
         (400, "INVALID_NAME", r#"POST /v1/topics {"name":"a b","replicas":1}"#),
