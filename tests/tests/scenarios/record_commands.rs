@@ -184,7 +184,7 @@ async fn several_topics_are_created_read_and_deleted() -> anyhow::Result<()> {
     }
 
     let deleted = busbar.run(&words("topic delete a nope b")).await?;
-    assert_eq!(deleted.stdout, "deleted a\ndeleted b\n");
+    assert_eq!(deleted.stdout, "deleted a with a.dlq\ndeleted b with b.dlq\n");
     assert_eq!(deleted.code, Some(1));
     cluster.finish().await
 }

@@ -273,9 +273,10 @@ impl GroupCoordinator {
         if let Some(updates) = updates
             && (!updates.known.is_empty() || !updates.gone.is_empty())
         {
-            shard.propose(&Command::UpdateTopics(updates.clone())).await.map(drop)?;
-            warn_of_unassigned_partitions(shard, &updates);
-            warn_of_unstarted_groups(shard, &updates);
+            let grown = growths(shard, &updates);
+            shard.propose(&Command::UpdateTopics(updates)).await.map(drop)?;
+            warn_of_unassigned_partitions(shard, &grown);
+            warn_of_unstarted_groups(shard, &grown);
         }
         if let Some(command) = self.node.catalog.read(|catalog| forget_purged(catalog, &shard.read())) {
             shard.propose(&command).await.map(drop)?;
@@ -415,6 +416,14 @@ fn canary_holds_partitions(group: &Group) -> bool {
 
 fn has_stable_member(group: &Group) -> bool {
     group.members().keys().any(|id| group.is_stable_reader(*id))
+}
+
+/// The part of `updates` that adds partitions to topics which the shard knows. A rename or an undelete adds none.
+fn growths(shard: &Shard, updates: &TopicView) -> TopicView {
+    let machine = shard.read();
+    let mut grown = updates.clone();
+    grown.known.retain(|topic| machine.topics().get(&topic.id).is_some_and(|old| old.partitions < topic.partitions));
+    grown
 }
 
 /// Logs the grown topics whose new partitions did not fit into the shard.

@@ -255,7 +255,8 @@ fn security_and_policies() -> Vec<Row> {
             RotateUserTokenWithOverlapRequest { name: "x".into(), overlap_ms: 1 };
         "Users/DeleteUser", "admin", DeleteUserRequest { name: "x".into() };
         "Users/ListUsers", "admin", ListUsersRequest {};
-        "Restores/ListRestores", "admin", ListRestoresRequest {};
+        "Restores/ListRestores", "", ListRestoresRequest {};
+        "Restores/ListRestores", "admin", ListRestoresRequest { deleted: true };
         "Restores/PurgeDeleted", "admin", PurgeDeletedRequest { topic: "x".into() };
         "Restores/Restore", "admin", RestoreRequest {};
         "Restores/TakeOverBucket", "admin", TakeOverBucketRequest {};

@@ -168,10 +168,13 @@ impl RestoreHandler {
         Ok(response)
     }
 
-    /// The topics that are being restored.
+    /// The topics that are being restored. Only an administrator sees those that the caller has not deleted.
+    ///
+    /// Nobody is denied: a principal that waits for its undelete has no deletion left once the trash has returned it.
     pub async fn list(&self, context: &RequestContext) -> Result<ops::ListRestoresResponse, Refusal> {
-        let is_for_deleters = true;
-        let deleter = self.authorize(context, is_for_deleters).await?;
+        self.authorizer.admit(context).await?;
+        let is_admin = self.authorizer.allows(context, Access::Admin);
+        let deleter = (!is_admin).then(|| context.caller.principal().to_owned());
         let mut response = ops::ListRestoresResponse::default();
         self.node.catalog.read(|catalog| {
             for (id, progress) in catalog.restores().running() {
