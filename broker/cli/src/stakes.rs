@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use busbar_client::{Admin, Client, ClientError, GroupProgress, Reason};
-use busbar_proto::{derived, ops::ListClientsRequest, v1::DescribeGroupResponse};
+use busbar_proto::{ops::ListClientsRequest, v1::DescribeGroupResponse};
 use busbar_views::{
     diagnostics::ConnectedClients,
     groups::DeletedGroup,
@@ -52,7 +52,7 @@ impl Stakes {
         for topic in topics.iter().filter(|topic| names.contains(&topic.name)) {
             let name = &topic.name;
             let Some(usage) = reports.attach_to(topic.clone()).usage else { continue };
-            stakes.note_records(name, usage.records);
+            stakes.note_records(&links, name, usage.records);
             if !usage.complete {
                 stakes.note_use(format!("{name} may have more records, because not all its replicas have reported"));
             }
@@ -76,13 +76,13 @@ impl Stakes {
     }
 
     /// The stakes of a planned trim.
-    pub(crate) fn of_trim(plan: &Trimmed) -> Self {
+    pub(crate) fn of_trim(plan: &Trimmed, links: &Links) -> Self {
         let mut stakes = Self::default();
         if plan.records == 0 {
             return stakes;
         }
 
-        stakes.note_records(&plan.topic, plan.records);
+        stakes.note_records(links, &plan.topic, plan.records);
         for effect in plan.effects_on_groups() {
             stakes.note_use(effect);
         }
@@ -131,9 +131,9 @@ impl Stakes {
         Ok(stakes)
     }
 
-    fn note_records(&mut self, topic: &str, records: u64) {
+    fn note_records(&mut self, links: &Links, topic: &str, records: u64) {
         self.note(format!("{topic} loses {}", count(records, "record")));
-        if records > 0 && derived::concerns_dead_letters(topic) {
+        if records > 0 && links.serves_dead_letters(topic) {
             self.note_use(format!("{topic} holds dead letters or their replays, which may be a record's last copy"));
         }
     }

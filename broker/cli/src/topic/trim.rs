@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use busbar_client::{Admin, StartAt};
 use busbar_proto::TopicName;
-use busbar_views::trim::{Trim, Trimmed, parse_before};
+use busbar_views::{
+    ownership::Links,
+    trim::{Trim, Trimmed, parse_before},
+};
 
 use super::CommonArgs;
 use crate::{
@@ -72,7 +75,8 @@ async fn run_confirmed(admin: &Admin, trim: Trim<'_>, confirm: ConfirmArgs) -> a
         anyhow::bail!("nothing was deleted: partition {}: {}; --yes trims the others", first.partition, first.message);
     }
 
-    confirm.confirm_stakes(&format!("trim {}?", plan.topic), &Stakes::of_trim(&plan))?;
+    let links = Links::of(admin, &plan.topic).await?;
+    confirm.confirm_stakes(&format!("trim {}?", plan.topic), &Stakes::of_trim(&plan, &links))?;
     Ok(trim.run_planned(admin, plan).await?)
 }
 

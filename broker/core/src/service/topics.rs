@@ -202,7 +202,10 @@ impl TopicHandler {
             self.authorizer.require(context, access).await?;
         }
         self.confirm_catalog().await?;
-        Ok(self.node.catalog.read(TopicDefaults::of))
+        Ok(self.node.catalog.read(|catalog| match access {
+            Access::OnTopic(_, name) | Access::ManageTopic(name) => TopicDefaults::for_topic(catalog, name),
+            _ => TopicDefaults::of(catalog),
+        }))
     }
 
     /// Waits until this node has each change of the catalog that was complete before this call.

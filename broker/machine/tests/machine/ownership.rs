@@ -70,7 +70,8 @@ impl Site {
     }
 
     fn link(&mut self, owner: &str, role: Role, topic: &str, tie: Tie) {
-        let (topic, owners) = (self.topic(topic).id, vec![self.topic(owner).id]);
+        let topic = self.topic(topic).id;
+        let owners = vec![self.topic(owner).id];
         let wanted = Linking { topic, owners, role, tie, unreachable: Vec::new(), node_replicas_max: 100 };
         self.apply(Command::Relation(RelationCommand::Link(wanted)));
     }

@@ -1,6 +1,7 @@
 //! What a node does with the ownership table: the links of shadows, and Kafka's list of all topics.
 
-use busbar_broker::service::Broker;
+use busbar_broker::service::{Broker, topic_configs::TopicConfigs};
+use busbar_machine::catalog::{Access, Operation, TopicConfig};
 use busbar_proto::ops;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tokio::{
@@ -93,5 +94,22 @@ async fn each_kafka_client_is_spared_the_copies_in_the_way_that_it_understands()
         ("t.trial", ops::TopicRole::Shadow, false),
     ];
     assert_eq!(owned, expected);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_gives_a_chosen_dead_letter_topic_no_default_retention() {
+    let node = single_node().await;
+    let broker = node.broker();
+    apply(&node, "{defaults: {retention: 1s}, topics: {jobs: {}, failed: {}}}", "").await.unwrap();
+    broker.relations.add_companion(&CONTEXT, "jobs", "failed").await.unwrap();
+
+    for (name, retention_ms) in [("jobs", Some(1000)), ("failed", None)] {
+        let access = Access::OnTopic(Operation::AlterConfigs, name);
+        let defaults = broker.topics.defaults_for(&CONTEXT, access).await.unwrap();
+        let mut configs = TopicConfigs::new(broker.config(), TopicConfig::default());
+        defaults.fill_deleted(name, &mut configs, &["retention.ms"]).unwrap();
+        assert_eq!(configs.checked_settings().unwrap().retention_ms, retention_ms, "{name}");
+    }
     node.shutdown().await;
 }

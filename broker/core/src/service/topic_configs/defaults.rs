@@ -6,9 +6,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_machine::catalog::{
-    Backup, Catalog, ConfigChange, DerivedTopic, Entity, EntityConfigs, MAX_BATCH_BYTES_MIN, TopicConfig,
+    Backup, Catalog, ConfigChange, Entity, EntityConfigs, MAX_BATCH_BYTES_MIN, Role, Topic, TopicConfig,
 };
-use busbar_proto::{Reason, Refusal, limits, topic_configs::means_forever};
+use busbar_proto::{Reason, Refusal, TopicName, limits, topic_configs::means_forever};
 
 use super::{
     TopicConfigs,
@@ -77,16 +77,28 @@ impl DefaultKey {
 }
 
 /// The defaults as one version of the catalog has them.
-pub struct TopicDefaults(Arc<EntityConfigs>);
+pub struct TopicDefaults {
+    configs: Arc<EntityConfigs>,
+    /// The existing topic that these defaults are for, if it holds dead letters, replays or a journal.
+    owned: Option<TopicName>,
+}
 
 impl TopicDefaults {
     pub fn of(catalog: &Catalog) -> Self {
-        Self(catalog.entity_configs().clone())
+        Self { configs: catalog.entity_configs().clone(), owned: None }
+    }
+
+    /// Like [`Self::of`], for a topic that may exist, and may have been chosen for dead letters.
+    pub(crate) fn for_topic(catalog: &Catalog, name: &str) -> Self {
+        let topics = catalog.topics();
+        let is_owned =
+            |topic: &&Topic| topics.ownership().links_of(topic.id).iter().any(|link| link.role.is_part_of_owner());
+        Self { owned: topics.by_name(name).filter(is_owned).map(|topic| topic.name.clone()), ..Self::of(catalog) }
     }
 
     /// A default, if it is set.
     pub fn get(&self, key: &DefaultKey) -> Option<String> {
-        let stored = self.0.get(&ALL_BROKERS, key.name)?;
+        let stored = self.configs.get(&ALL_BROKERS, key.name)?;
         Some(if matches!(key.kind, Kind::Boolean) { (stored != 0).to_string() } else { (stored as i64).to_string() })
     }
 
@@ -207,9 +219,8 @@ impl TopicDefaults {
 
     /// Whether a topic holds dead letters, their replays, or the journal of those.
     fn is_for_dead_letters(&self, topic: &str) -> bool {
-        matches!(
-            DerivedTopic::of(topic),
-            Some(DerivedTopic::DeadLetters { .. } | DerivedTopic::Journal { .. } | DerivedTopic::Replays { .. })
-        ) || is_chosen_for_dead_letters(&self.0, topic)
+        self.owned.as_ref().is_some_and(|owned| owned.as_str() == topic)
+            || Role::of_name(topic).is_some_and(|(role, _)| role.is_part_of_owner())
+            || is_chosen_for_dead_letters(&self.configs, topic)
     }
 }
