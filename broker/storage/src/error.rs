@@ -82,6 +82,21 @@ pub(crate) fn advice(error: &io::Error) -> &'static str {
     if is_forbidden(error) { "; give this user read and write access to the whole data directory" } else { "" }
 }
 
+/// Whether a file, or a directory above it, is gone.
+pub(crate) fn is_missing(error: &io::Error) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
+    matches!(error.kind(), NotFound | NotADirectory | StaleNetworkFileHandle)
+}
+
+/// Like [`advice`], for an error that stops a running engine. A write may miss a file before the file watch does.
+pub(crate) fn advice_after_stop(error: &io::Error) -> &'static str {
+    if !is_missing(error) {
+        return advice(error);
+    }
+    "; a file was removed, replaced or truncated while the node ran. Put back what was moved or unmounted, and start \
+     the node again: it repairs the loss from other replicas, or says what to do"
+}
+
 /// Why a write was rejected. Nothing was changed, and the callback will not be called.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum AppendError {

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::engine::LogEngine;
-use crate::error::is_forbidden;
+use crate::error::{is_forbidden, is_missing};
 use crate::group::Group;
 use crate::journal::file::file_name;
 use crate::segment::file::Segment;
@@ -104,15 +104,7 @@ impl FileWatch {
     }
 }
 
-fn is_missing(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle)
-}
-
+/// The engine adds the cause and the advice when it stops.
 fn gone(path: &Path) -> io::Error {
-    let text = format!(
-        "{} was removed, replaced or truncated while the node ran. Put back what was moved or unmounted, and start the \
-         node again: it repairs the loss from other replicas, or says what to do",
-        path.display()
-    );
-    io::Error::new(ErrorKind::NotFound, text)
+    io::Error::new(ErrorKind::NotFound, format!("{} is missing or has changed", path.display()))
 }

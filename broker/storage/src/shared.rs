@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 
 use crate::cache::TailCache;
 use crate::cold::ReadAheadBudget;
-use crate::error::advice;
+use crate::error::advice_after_stop;
 use crate::file_systems::FileSystems;
 use crate::group::Group;
 use crate::group::state::GroupState;
@@ -245,7 +245,7 @@ impl Core {
     /// Stops the engine after a failed write or sync. The state of the affected pages is unknown, so nothing is
     /// retried.
     pub(crate) fn poison(&self, action: &str, error: &io::Error) {
-        let text = format!("cannot {action} in {}: {error}{}", self.dir.display(), advice(error));
+        let text = format!("cannot {action} in {}: {error}{}", self.dir.display(), advice_after_stop(error));
         if self.stopped.set((text, clone_error(error))).is_err() {
             return;
         }

@@ -63,3 +63,15 @@ fn an_engine_stops_when_its_files_are_removed_replaced_or_truncated() {
         assert!(log.append(vec![entry(301, 1, 10)], Box::new(drop)).is_err(), "case {case}");
     }
 }
+
+#[test]
+fn a_write_that_misses_a_file_before_the_watch_names_the_same_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = LogOptions { promote_files: false, ..options() };
+    let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), &dir.path().join("log"), options).unwrap();
+    let (report, reports) = channel();
+    engine.on_fatal(move |reason| report.send(reason.to_owned()).unwrap());
+
+    engine.core().poison("move entries into segments", &std::io::Error::from(std::io::ErrorKind::NotFound));
+    assert!(reports.try_recv().unwrap().contains("while the node ran. Put back"));
+}
