@@ -1,6 +1,6 @@
 //! Users and ACL rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_client::{
     Client, ClientError, IssuedToken,
@@ -71,25 +71,40 @@ impl User {
 impl OldToken {
     fn new(user: &str, expires_at_ms: i64, found: Option<&ClusterClients>) -> Self {
         let responses = found.iter().flat_map(|found| &found.nodes);
-        let mut uses: Vec<&ops::OldTokenUse> =
-            responses.flat_map(|response| &response.old_token_uses).filter(|used| used.principal == user).collect();
-        uses.sort_by_key(|used| used.idle_seconds);
-
-        // Of a client that uses several nodes, only the latest use is kept.
-        let mut seen = BTreeSet::new();
-        let mut clients = Vec::new();
-        for ops::OldTokenUse { protocol, host, client, idle_seconds, .. } in uses {
-            if seen.insert([protocol, host, client]) {
-                clients.push(OldTokenClient {
-                    protocol: protocol.clone(),
-                    host: host.clone(),
-                    client: some_unless_empty(client.clone()),
-                    idle_seconds: *idle_seconds,
-                });
-            }
-        }
+        let uses = responses.flat_map(|response| &response.old_token_uses).filter(|used| used.principal == user);
+        let clients = clients_of(uses.collect());
         Self { expires_at_ms, clients, complete: found.is_some_and(|found| found.missing.is_empty()) }
     }
+}
+
+/// Each client with its latest use on any node, the latest first.
+///
+/// The gateway's calls for an HTTP client have its host but not its name. They are all that an open stream shows, so
+/// they count for the named HTTP client that was last seen at that host.
+fn clients_of(mut uses: Vec<&ops::OldTokenUse>) -> Vec<OldTokenClient> {
+    uses.sort_by_key(|used| used.idle_seconds);
+    let mut http_names: BTreeMap<&str, &str> = BTreeMap::new();
+    for used in uses.iter().copied().filter(|used| used.protocol == "http" && !used.client.is_empty()) {
+        http_names.entry(used.host.as_str()).or_insert(used.client.as_str());
+    }
+
+    let mut seen = BTreeSet::new();
+    let mut clients = Vec::new();
+    for used in uses.iter().copied() {
+        let mut name = used.client.as_str();
+        if used.protocol == "http" && name.is_empty() {
+            name = http_names.get(used.host.as_str()).copied().unwrap_or_default();
+        }
+        if seen.insert([used.protocol.as_str(), used.host.as_str(), name]) {
+            clients.push(OldTokenClient {
+                protocol: used.protocol.clone(),
+                host: used.host.clone(),
+                client: some_unless_empty(name.to_owned()),
+                idle_seconds: used.idle_seconds,
+            });
+        }
+    }
+    clients
 }
 
 /// A user's new token. The cluster does not store it, so it is shown only once.
@@ -244,5 +259,36 @@ impl From<ops::CheckAccessResponse> for Decision {
         ops::CheckAccessResponse { allowed, rule, reason, enforced, roles, notes, .. }: ops::CheckAccessResponse,
     ) -> Self {
         Self { allowed, rule: rule.map(Rule::from), reason, enforced, roles, notes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token_use(protocol: &str, host: &str, client: &str, idle_seconds: u64) -> ops::OldTokenUse {
+        let mut used = ops::OldTokenUse::default();
+        used.protocol = protocol.to_owned();
+        used.host = host.to_owned();
+        used.client = client.to_owned();
+        used.idle_seconds = idle_seconds;
+        used
+    }
+
+    #[test]
+    fn an_http_client_and_the_gateways_calls_for_it_are_one_client() {
+        let uses = [
+            token_use("http", "a", "curl", 30),
+            token_use("http", "a", "", 1),
+            token_use("http", "a", "", 5),
+            token_use("grpc", "a", "", 2),
+            token_use("http", "b", "", 3),
+        ];
+        let clients = clients_of(uses.iter().collect());
+        let listed: Vec<_> = clients
+            .iter()
+            .map(|it| (it.protocol.as_str(), it.host.as_str(), it.client.as_deref(), it.idle_seconds))
+            .collect();
+        assert_eq!(listed, [("http", "a", Some("curl"), 1), ("grpc", "a", None, 2), ("http", "b", None, 3)]);
     }
 }
