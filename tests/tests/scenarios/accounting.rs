@@ -134,7 +134,16 @@ async fn idle_groups_are_deleted_after_a_preview_and_changes_are_audited() -> an
     assert_eq!(column(&json_of(&busbar, "group list").await?["groups"], "group"), json!(["kept"]));
 
     ok(&busbar, "group delete kept --topic t").await?;
-    ok(&busbar, "topic delete t").await?;
+    for line in [
+        "topic create t.dlq --replicas 1",
+        "pub t.dlq a",
+        "topic delete t",
+        "user create shop",
+        "acl allow shop --publish orders",
+        "user delete shop",
+    ] {
+        ok(&busbar, line).await?;
+    }
     eventually(LIMIT, "the changes are audited", || async {
         let log = cluster.node(1)?.log();
         for (action, change) in [
@@ -143,6 +152,9 @@ async fn idle_groups_are_deleted_after_a_preview_and_changes_are_audited() -> an
             ("group.delete", "t/0 offset: 2 -> unset"),
             ("group.delete_offsets", "t/0 offset: 0 -> unset"),
             ("topic.delete", "retention_ms: 86400000 -> unset"),
+            ("topic.delete", "t/0 end offset: 2 -> unset"),
+            ("topic.delete", "t.dlq/0 end offset: 1 -> unset"),
+            ("user.delete", "removed: rule 1 (allow 'shop' --publish "),
         ] {
             let action = format!("action=\"{action}\"");
             ensure!(

@@ -672,10 +672,13 @@ impl TopicHandler {
         };
 
         let audit = self.authorizer.audit();
-        let changes = self.node.catalog.read(|catalog| Changes::of_deleted_topic(catalog, topic.map(|topic| topic.id)));
+        let id = topic.map(|topic| topic.id);
+        let changes = Changes::of_deleted_topic(&self.node, id);
+        let mut changes_of_owned = Changes::of_owned_topics(&self.node, id);
         let deleted = audit.record_changes(context, ("topic.delete", name), changes, deletion).await;
         for owned in deleted.iter().flat_map(|response| &response.owned_topics) {
-            audit.change(context, "topic.delete", owned, &deleted);
+            let changes = changes_of_owned.remove(owned.as_str()).unwrap_or_default();
+            audit.write_change(context, ("topic.delete", owned.as_str()), &changes, None);
         }
         if disposal == Disposal::Purge && deleted.is_ok() {
             audit.change(context, "topic.purge", name, &deleted);

@@ -159,8 +159,18 @@ impl UserHandler {
     ) -> Result<u32, Refusal> {
         let may_create_user = matches!(change, UserChange::Create(_) | UserChange::SetPassword(..));
         let retries = if may_create_user { CREATE_RETRIES_MAX } else { 0 };
+        if matches!(change, UserChange::Delete) {
+            // The record lists the user's rules, and one of them may just have been added through another node.
+            self.node.catalog.catch_up_within(CATCH_UP_WAIT).await;
+        }
+
         let mut changes = Changes::default();
         match &change {
+            UserChange::Delete => {
+                for rule in self.node.catalog.read(|catalog| catalog.acls().granted_to(name)) {
+                    changes.set("removed", rule);
+                }
+            }
             UserChange::RotateWithOverlap { overlap_ms, .. } => changes.set("overlap_ms", overlap_ms),
             UserChange::SetPassword(hash, _) | UserChange::RemovePassword(hash) => {
                 changes.set("hash", format_args!("{hash:?}"));

@@ -7,11 +7,15 @@ use std::{
     fmt::Display,
 };
 
-use busbar_machine::catalog::{Catalog, Command, Properties, TopicConfig};
-use busbar_proto::{TopicId, ops};
+use busbar_machine::{
+    catalog::{Catalog, Command, Properties, TopicConfig},
+    group::PartitionKey,
+};
+use busbar_proto::{PartitionId, TopicId, ops};
 use serde_json::Value;
 
 use super::cut;
+use crate::cluster::{LocalNode, known_bounds};
 
 /// Beyond this length, further values are only counted. It has room for a reset of over a thousand partitions.
 const LIST_BYTES_MAX: usize = 64 << 10;
@@ -66,15 +70,40 @@ impl Changes {
         changes
     }
 
-    /// What is lost with the topic `id`: its partitions and its settings.
-    pub(crate) fn of_deleted_topic(catalog: &Catalog, id: Option<TopicId>) -> Self {
+    /// What is lost with the topic `id`: its partitions, its settings, and the end offsets that this node knows. Reads
+    /// the catalog, which therefore must not be locked.
+    pub(crate) fn of_deleted_topic(node: &LocalNode, id: Option<TopicId>) -> Self {
         let mut changes = Self::default();
-        if let Some(topic) = id.and_then(|id| catalog.topics().by_id(id)) {
-            changes.set("id", topic.id);
-            changes.replace("partitions", Some(topic.partition_count()), None);
-            changes.compare(&settings(&topic.config, &topic.properties), &BTreeMap::new());
+        let Some(topic) = node.catalog.read(|catalog| catalog.topics().by_id(id?).cloned()) else { return changes };
+        changes.set("id", topic.id);
+        changes.replace("partitions", Some(topic.partition_count()), None);
+        changes.compare(&settings(&topic.config, &topic.properties), &BTreeMap::new());
+
+        // The offsets come last, so that those of many partitions don't crowd out the settings.
+        for number in 0..topic.partition_count() {
+            let key = PartitionKey { topic: topic.id, partition: PartitionId::new(number) };
+            if let Some(bounds) = known_bounds::bounds(node, key) {
+                let name = format!("{}/{number} end offset", topic.name);
+                changes.replace(&name, Some(bounds.high_watermark.get()), None);
+            }
         }
         changes
+    }
+
+    /// [`Self::of_deleted_topic`] for each topic that `owner` owns, directly or through another, by name.
+    pub(crate) fn of_owned_topics(node: &LocalNode, owner: Option<TopicId>) -> BTreeMap<String, Self> {
+        let mut owned: BTreeMap<String, TopicId> = BTreeMap::new();
+        let mut owners: Vec<TopicId> = owner.into_iter().collect();
+        node.catalog.read(|catalog| {
+            while let Some(next) = owners.pop() {
+                for (topic, _) in catalog.topics().owned_by(next) {
+                    if owned.insert(topic.name.to_string(), topic.id).is_none() {
+                        owners.push(topic.id);
+                    }
+                }
+            }
+        });
+        owned.into_iter().map(|(name, id)| (name, Self::of_deleted_topic(node, Some(id)))).collect()
     }
 
     /// The versions of a policy before and after a change, and the fields in which they differ.

@@ -184,13 +184,18 @@ impl Acls {
         self.version += u64::from(self.count() < before);
     }
 
+    /// The rules that allow something to exactly this name, and so are removed with its user.
+    pub fn granted_to(&self, name: &str) -> Vec<AnyRule> {
+        let own = self.by_principal.get(name).into_iter().flatten().filter(|rule| rule.effect == Effect::Allow);
+        let kafka = self.kafka_rules().filter(|rule| rule.acl.effect == Effect::Allow && rule.acl.user() == Some(name));
+        own.cloned().map(AnyRule::Native).chain(kafka.cloned().map(AnyRule::Kafka)).collect()
+    }
+
     /// Removes the rules that allow something to exactly this name, so that a later user does not inherit them. Rules
     /// that deny stay, because a certificate of that name could gain rights from their removal.
     /// Returns the number of rules removed.
     pub(in crate::catalog) fn revoke(&mut self, name: &str) -> usize {
-        let own = self.by_principal.get(name).into_iter().flatten().filter(|rule| rule.effect == Effect::Allow);
-        let kafka = self.kafka_rules().filter(|rule| rule.acl.effect == Effect::Allow && rule.acl.user() == Some(name));
-        let ids: Vec<RuleId> = own.map(|rule| rule.id).chain(kafka.map(|rule| rule.id)).collect();
+        let ids: Vec<RuleId> = self.granted_to(name).iter().map(AnyRule::id).collect();
         self.remove(&ids);
         ids.len()
     }
