@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use busbar_client::{Admin, Durability, Reason, Retention, TopicChanges, TopicOptions, v1};
 use busbar_proto::{
-    limits::LARGE_BATCH_BYTES_MAX,
+    limits::{BATCH_BYTES_DEFAULT, LARGE_BATCH_BYTES_MAX},
     topic_configs::{
         BACKUP, HISTORY_TRUNCATED, IGNORED_CONFIGS, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
         MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, UPLOAD_WITHIN_MS,
@@ -48,7 +48,10 @@ impl Settings {
         let configs = entries.into_iter().map(|entry| (entry.name, entry.value));
         let (remote, mut deferred): (BTreeMap<_, _>, BTreeMap<_, _>) =
             configs.partition(|(name, _)| REMOTE_CONFIGS.contains(&name.as_str()));
-        deferred.insert(MAX_MESSAGE_BYTES.to_owned(), config.max_batch_bytes.to_string());
+        // A source with the default has no such config, so its copy gets none either.
+        if config.max_batch_bytes != BATCH_BYTES_DEFAULT {
+            deferred.insert(MAX_MESSAGE_BYTES.to_owned(), config.max_batch_bytes.to_string());
+        }
         let key_index = source.key_index || adds_key_index;
         let is_truncated = deferred.remove(HISTORY_TRUNCATED).is_some_and(|value| value == "true");
         Ok(Self { partitions: source.partitions.len() as u32, config, key_index, is_truncated, remote, deferred })
@@ -105,7 +108,7 @@ impl Settings {
         partition_bytes: u64,
         reporter: &dyn Reporter,
     ) -> anyhow::Result<()> {
-        let mut changes = BTreeMap::from([(MATCH_PATTERNS.to_owned(), None)]);
+        let mut changes = BTreeMap::from([MATCH_PATTERNS, MAX_MESSAGE_BYTES].map(|name| (name.to_owned(), None)));
         changes.extend(self.deferred.into_iter().map(|(name, value)| (name, Some(value))));
 
         // Copies are larger than their originals, and a source may be a segment above its limit. The margin is for the
