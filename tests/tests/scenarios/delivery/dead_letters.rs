@@ -60,7 +60,9 @@ async fn a_record_waits_until_its_dead_letter_fits_whole() -> anyhow::Result<()>
         })
         .await?;
 
-        admin.alter_topic(name, TopicChanges { max_batch_bytes: Some(2 << 20), ..TopicChanges::default() }).await?;
+        // The topic has stated its limit, so it does not follow its owner's.
+        let larger = TopicChanges { max_batch_bytes: Some(2 << 20), ..TopicChanges::default() };
+        admin.alter_topic(dead.topic(), larger).await?;
         fixture.expect_dead_letters(1).await?;
         let letter = dead.read(DeadLetterFilter::all()).await?.next().await?.context("no dead letter")?;
         ensure!(letter.value() == value.as_bytes(), "the dead letter has another value");
