@@ -610,10 +610,7 @@ impl TopicHandler {
     /// The newest topic that `is_named` selects among those that went into the trash with an owner, if the caller may
     /// delete it. A script that deletes a topic and then its dead letters must not fail at the second step.
     pub fn deleted_with_owner(&self, context: &RequestContext, is_named: impl Fn(&Topic) -> bool) -> Option<Topic> {
-        let topic = self.node.catalog.read(|catalog| {
-            let found = catalog.topics().trash().values().filter(|it| !it.was_named && is_named(&it.topic));
-            found.max_by_key(|it| it.version).map(|it| it.topic.clone())
-        })?;
+        let topic = self.node.catalog.read(|catalog| catalog.topics().deleted_only_with_owner(is_named).cloned())?;
         self.authorizer.allows(context, Access::DeleteTopic(topic.name.as_str())).then_some(topic)
     }
 

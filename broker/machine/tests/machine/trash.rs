@@ -148,6 +148,21 @@ fn neither_a_purge_nor_level_14_leaves_dead_letters_to_the_next_topic_of_the_nam
     }
 }
 
+#[test]
+fn a_deletion_by_name_reaches_no_dead_letters_of_the_names_earlier_topic() {
+    let meant = |catalog: &Catalog| {
+        catalog.topics().deleted_only_with_owner(|topic| topic.name.as_str() == "t.dlq").map(|topic| topic.id)
+    };
+    let mut catalog = cluster(FeatureLevel::V15, &["t", "t.dlq"]);
+    delete(&mut catalog, deletion("t", 1, 1));
+    assert_eq!(meant(&catalog), Some(id(2)));
+
+    create(&mut catalog, "t", 9, 99).unwrap();
+    assert_eq!(meant(&catalog), None);
+    delete(&mut catalog, deletion("t", 9, 2));
+    assert_eq!(meant(&catalog), None);
+}
+
 fn apply(shard: &mut GroupShard, command: group::Command) -> group::Outcome {
     let outcome = shard.apply(group::Command::decode(&command.encode()).unwrap());
     assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&*shard));

@@ -114,6 +114,16 @@ impl Topics {
         family
     }
 
+    /// The newest topic in the trash that `is_named` selects, if it has only been deleted with an owner. Once the owner's
+    /// name has had another topic, a request means that topic's dead letters, and must not reach the earlier ones.
+    pub fn deleted_only_with_owner(&self, is_named: impl Fn(&Topic) -> bool) -> Option<&Topic> {
+        let found = self.trash.values().filter(|it| is_named(&it.topic)).max_by_key(|it| it.version)?;
+        let owner = &self.trash.get(&found.deleted_with)?.topic.name;
+        let is_reused = self.ids.contains_key(owner)
+            || self.trash.values().any(|it| it.version > found.version && it.topic.name == *owner);
+        (!found.was_named && !is_reused).then_some(&found.topic)
+    }
+
     /// Like [`Self::by_id`], but also finds a topic in the trash. For the upkeep of replicas, never for a client.
     pub fn stored_by_id(&self, id: TopicId) -> Option<&Topic> {
         self.by_id(id).or_else(|| Some(&self.trash.get(&id)?.topic))
