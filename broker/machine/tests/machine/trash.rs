@@ -163,6 +163,29 @@ fn a_deletion_by_name_reaches_no_dead_letters_of_the_names_earlier_topic() {
     assert_eq!(meant(&catalog), None);
 }
 
+#[test]
+fn dead_letters_that_are_undeleted_alone_go_to_no_other_topic_of_their_owners_name() {
+    let mut catalog = cluster(FeatureLevel::V15, &["t.dlq", "t"]);
+    let of_letters = delete(&mut catalog, deletion("t.dlq", 1, 1));
+    let of_owner = delete(&mut catalog, deletion("t", 2, 2));
+
+    let mut reused = catalog.clone();
+    create(&mut reused, "t", 9, 99).unwrap();
+    assert_eq!(undelete(&mut reused, of_letters, "t.dlq"), Err(Reason::TopicExists));
+    undelete(&mut reused, of_letters, "letters").unwrap();
+    assert_eq!(reused.topics().moving_with(id(9)), []);
+
+    undelete(&mut catalog, of_letters, "t.dlq").unwrap();
+    let mut reused = catalog.clone();
+    create(&mut reused, "t", 9, 99).unwrap();
+    assert_eq!(reused.topics().by_name("t.dlq"), None);
+
+    let owner = TrashCommand::Undelete { id: id(2), version: of_owner, name: "t".to_owned() };
+    run(&mut catalog, Command::Trash(owner)).unwrap();
+    assert_eq!(names(&catalog), ["t", "t.dlq"]);
+    assert_eq!(catalog.topics().moving_with(id(2)), [id(1)]);
+}
+
 fn apply(shard: &mut GroupShard, command: group::Command) -> group::Outcome {
     let outcome = shard.apply(group::Command::decode(&command.encode()).unwrap());
     assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&*shard));

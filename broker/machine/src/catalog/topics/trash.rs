@@ -13,10 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_proto::{GroupId, Reason, Refusal, TopicId, TopicName, limits};
+use busbar_proto::{GroupId, Reason, Refusal, TopicId, TopicName, derived::name_before_suffix, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{NameChange, PARTITIONS_MAX, Topic, Topics, check_not_reserved, parse_name, properties};
+use super::{NameChange, PARTITIONS_MAX, Tie, Topic, Topics, check_not_reserved, parse_name, properties};
 use crate::catalog::{Applied, Catalog, Changed, Outcome, PlacedSet, Room, Unchanged, refusal};
 
 /// The most topics in the trash. The bucket keeps as many deleted topics.
@@ -133,6 +133,16 @@ impl Topics {
     pub fn iter_stored(&self) -> impl Iterator<Item = &Topic> {
         self.iter().chain(self.trash.values().map(|trashed| &trashed.topic))
     }
+
+    /// The topic that has taken the name of the owner from which the name of `topic` is derived. A restored topic does
+    /// not count, because it may be that owner under a new id.
+    fn successor_of_owner(&self, topic: &Topic) -> Option<&Topic> {
+        let origin = self.by_name(name_before_suffix(topic.name.as_str())?)?;
+        let mut links = self.ownership().links_of(topic.id).iter();
+        let is_foreign =
+            links.any(|link| link.tie == Tie::Derived && link.role.is_part_of_owner() && link.owner != Some(origin.id));
+        (is_foreign && !origin.config.remote.was_restored()).then_some(origin)
+    }
 }
 
 /// Queries.
@@ -208,6 +218,16 @@ impl Catalog {
                 let message = format!("topic '{to}' exists: delete it, or undelete under another name with --as");
                 return Err(refusal(Reason::TopicExists, message));
             }
+        }
+
+        // Rights follow derived names, so the successor's readers would get the records of an earlier topic.
+        if let Some(successor) = self.topics.successor_of_owner(&root.topic).filter(|_| root.topic.name == name) {
+            let message = format!(
+                "topic '{}' exists, but '{name}' belongs to an earlier topic of that name: undelete under another name \
+                 with --as",
+                successor.name
+            );
+            return Err(refusal(Reason::TopicExists, message));
         }
 
         let partitions: usize = family.iter().map(|topic| topic.partitions.len()).sum();
@@ -301,6 +321,11 @@ impl Catalog {
 
         for NameChange { id, to, .. } in &changes {
             self.take_from_trash(*id, to.clone());
+        }
+        // Dead letters may come back without their owner. The next topic of the owner's name must not take them over.
+        let is_derived = self.topics.ownership().links_of(id).iter().any(|link| link.tie == Tie::Derived);
+        if is_derived && self.topics.by_id(id).is_some_and(|topic| topic.left_over_from.is_none()) {
+            self.topics.mark_if_orphaned(id);
         }
         self.follow_names(&changes);
         Ok(Changed(outcome))
