@@ -161,7 +161,7 @@ impl AllowedTopic<'_> {
 
 /// Each publish and each fetch looks its topics up, so only the name of a renamed topic is hashed.
 fn name_mark(topic: &Topic) -> u64 {
-    if topic.former_names.is_empty() {
+    if !topic.was_renamed {
         return 0;
     }
     let mut hasher = DefaultHasher::new();

@@ -92,6 +92,7 @@ fn a_topic_keeps_its_id_and_takes_its_own_topics_along() {
     world.rename("a", "c").unwrap();
     assert_eq!(world.names(), ["a.eu", "b", "b.dlq", "b.dlq.replays", "b.for-group.g.replay", "c"]);
     assert_eq!(world.catalog.topics().renamed_from("a").map(|topic| topic.id), Some(world.id("c")));
+    assert!(world.catalog.topics().by_name("b").unwrap().was_renamed, "it has lost only its former name");
 }
 
 #[test]

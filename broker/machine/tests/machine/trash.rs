@@ -186,6 +186,16 @@ fn dead_letters_that_are_undeleted_alone_go_to_no_other_topic_of_their_owners_na
     assert_eq!(catalog.topics().moving_with(id(2)), [id(1)]);
 }
 
+#[test]
+fn caches_by_id_notice_an_undelete_under_another_name() {
+    let mut catalog = cluster(FeatureLevel::V15, &["t"]);
+    let before = catalog.topics().renamed();
+    let version = delete(&mut catalog, deletion("t", 1, 1));
+    undelete(&mut catalog, version, "old").unwrap();
+    assert_ne!(catalog.topics().renamed(), before);
+    assert_eq!(catalog.topics().renamed_from("t"), None);
+}
+
 fn apply(shard: &mut GroupShard, command: group::Command) -> group::Outcome {
     let outcome = shard.apply(group::Command::decode(&command.encode()).unwrap());
     assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&*shard));

@@ -317,7 +317,7 @@ impl Catalog {
         // After a rename, the name no longer tells, and an old restore has recorded no ancestors.
         let existing = self.topics.iter_stored().filter(|topic| {
             may_descend(topic.id, &topic.name, &topic.config)
-                || (topic.config.remote.was_restored() && !topic.former_names.is_empty())
+                || (topic.config.remote.was_restored() && topic.was_renamed)
         });
         let mut readers: Vec<_> = existing.map(|topic| (topic.id, TopicDescription::of(topic))).collect();
 

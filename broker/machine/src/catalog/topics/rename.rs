@@ -91,6 +91,7 @@ impl Topic {
         let before = std::mem::replace(&mut self.name, name);
         self.former_names.insert(0, before);
         self.former_names.truncate(FORMER_NAMES_MAX);
+        self.was_renamed = true;
         self.changes.record_unnumbered();
     }
 }
@@ -103,7 +104,7 @@ impl Topics {
 
     /// The topics that have had another name. What is derived from a name and cached by id is outdated when this changes.
     pub fn renamed(&self) -> RenamedTopics {
-        let renamed = self.by_id.values().filter(|topic| !topic.former_names.is_empty());
+        let renamed = self.by_id.values().filter(|topic| topic.was_renamed);
         RenamedTopics(renamed.map(|topic| (topic.id, topic.name.clone())).collect())
     }
 

@@ -19,6 +19,10 @@ pub struct Topic {
     /// The names that the topic had before, newest first. From feature level 15.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_names: Vec<TopicName>,
+    /// Whether a rename or an undelete has changed the name. The former names don't tell: an undelete leaves none, and
+    /// another topic's rename takes one over. From feature level 15.
+    #[serde(default, skip_serializing_if = "super::times::is_default")]
+    pub was_renamed: bool,
     /// What the partitions hold.
     #[serde(default, skip_serializing_if = "TopicKind::is_records")]
     pub kind: TopicKind,
@@ -97,6 +101,7 @@ impl Topic {
             id,
             name,
             former_names: Vec::new(),
+            was_renamed: false,
             kind,
             config,
             properties,

@@ -368,6 +368,7 @@ impl Catalog {
         if topic.name != name {
             // Unlike a rename, this leaves no former name: a request by that name is for a deleted topic.
             topic.name = name;
+            topic.was_renamed = true;
             topic.changes.record_unnumbered();
         }
         self.deleted_topics.forget(id);
