@@ -6,7 +6,7 @@ use busbar_machine::catalog::{
     Linking, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{
-    TopicId,
+    Reason, TopicId,
     derived::{name_before_suffix, origin_of_replies},
     limits::BATCH_BYTES_DEFAULT,
 };
@@ -390,6 +390,23 @@ fn an_owner_that_is_created_later_hands_down_its_opt_out_and_no_retention() {
     });
     assert_eq!(site.are_uploaded(["t.dlq"]), [false]);
     assert_eq!(site.topic("t.dlq").config.retention_ms, None);
+}
+
+#[test]
+fn a_rename_neither_takes_a_chosen_topics_journal_away_nor_gives_it_one() {
+    let mut site = Site::at(V15);
+    site.create(&["t", "failed", "failed.replays", "lost", "other"]);
+    site.link("t", Role::DeadLetters, "failed", Tie::Dedicated);
+    site.link("t", Role::DeadLetters, "lost", Tie::Dedicated);
+    site.link("failed", Role::Journal, "failed.replays", Tie::Approved);
+    let check = |from: &str, to: &str| {
+        let wanted = Rename { id: site.topic(from).id, from: from.to_owned(), to: to.to_owned(), number: 1 };
+        site.0.check_rename(&wanted).map(|changes| changes.len()).map_err(|refusal| refusal.reason)
+    };
+    assert_eq!(check("failed.replays", "journal"), Err(Reason::FailedPrecondition));
+    assert_eq!(check("other", "lost.replays"), Err(Reason::InvalidName));
+    assert_eq!(check("other", "match.replays"), Ok(1));
+    assert_eq!(check("failed", "errors"), Ok(2));
 }
 
 #[test]

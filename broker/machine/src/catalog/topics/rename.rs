@@ -10,12 +10,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_proto::{
     Reason, Refusal, TopicId, TopicName,
-    derived::{ReplayProducer, name_before_suffix},
+    derived::{ReplayProducer, name_before_suffix, origin_of_journal},
     limits,
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Topic, Topics, check_not_reserved, parse_name};
+use super::{Role, Topic, Topics, check_not_reserved, parse_name};
 use crate::catalog::{Applied, Catalog, Changed, FeatureLevel, Outcome, Unchanged, refusal};
 
 /// How many earlier names a topic remembers.
@@ -157,12 +157,16 @@ impl Catalog {
     /// Rights on dead letters and replies follow from their names, so a rename neither makes nor breaks such a name.
     fn check_stands_alone(&self, topic: &Topic, to: &TopicName) -> Result<(), Refusal> {
         let name = &topic.name;
-        let owner = name_before_suffix(name.as_str()).and_then(|origin| self.topics.by_name(origin));
-        if let Some(owner) = owner.filter(|owner| self.topics.movers_of(owner).iter().any(|it| it.id == topic.id)) {
+        let mut owners = self.topics.owners_of(topic.id).map(|(owner, _)| owner);
+        if let Some(owner) = owners.find(|owner| self.topics.moving_with(owner.id).contains(&topic.id)) {
             let message = format!("topic '{name}' belongs to '{}', and is renamed only with that topic", owner.name);
             return Err(refusal(Reason::FailedPrecondition, message));
         }
-        if let Some(origin) = name_before_suffix(to.as_str()) {
+        let holds_letters = |origin: &&str| {
+            self.topics.by_name(origin).is_some_and(|it| self.topics.ownership().has_role(it.id, Role::DeadLetters))
+        };
+        let journaled = origin_of_journal(to.as_str()).filter(holds_letters);
+        if let Some(origin) = name_before_suffix(to.as_str()).or(journaled) {
             let message = format!("the name '{to}' is for a topic that belongs to '{origin}': choose another name");
             return Err(refusal(Reason::InvalidName, message));
         }
