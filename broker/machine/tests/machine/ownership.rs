@@ -1,9 +1,10 @@
 //! Tests of the ownership table: its links, what follows from them, and the migration from feature level 14.
 
 use busbar_machine::catalog::{
-    Backup, Catalog, Command, CompanionUpload, ConfigChange, DerivedTopic,
+    Backup, Catalog, Command, CompanionUpload, ConfigChange, Deletion, DerivedTopic,
     FeatureLevel::{self, V14, V15},
     Linking, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig, TopicKind,
+    TrashCommand,
 };
 use busbar_proto::{
     Reason, TopicId,
@@ -407,6 +408,24 @@ fn a_rename_neither_takes_a_chosen_topics_journal_away_nor_gives_it_one() {
     assert_eq!(check("other", "lost.replays"), Err(Reason::InvalidName));
     assert_eq!(check("other", "match.replays"), Ok(1));
     assert_eq!(check("failed", "errors"), Ok(2));
+}
+
+#[test]
+fn a_shared_topic_keeps_its_backup_and_replicas_for_an_owner_in_the_trash() {
+    let mut site = Site::at(V15);
+    for name in ["t", "other", "shared"] {
+        site.create_with(name, backed_up);
+    }
+    site.link("t", Role::DeadLetters, "shared", Tie::Dedicated);
+    site.link("other", Role::DeadLetters, "shared", Tie::Dedicated);
+    let id = site.topic("t").id;
+    let deletion = Deletion { name: "t".into(), id, number: 1, principal: "ann".into(), now_ms: 7, spared: Vec::new() };
+    site.apply(Command::Trash(TrashCommand::Delete(deletion)));
+
+    site.reconfigure("other", &[], opted_out);
+    site.resize("other", 1, &[]);
+    assert_eq!(site.are_uploaded(["shared"]), [true]);
+    assert_eq!(site.replicas(["shared"]), [3]);
 }
 
 #[test]

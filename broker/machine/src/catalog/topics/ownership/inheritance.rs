@@ -75,10 +75,12 @@ impl Topics {
         true
     }
 
-    /// The owners whose settings a topic follows, in the roles that `counts` accepts.
+    /// The owners whose settings a topic follows, in the roles that `counts` accepts. An owner in the trash counts,
+    /// because its undelete needs the topic as safe as it was.
     fn followed(&self, topic: &Topic, counts: fn(Role) -> bool) -> impl Iterator<Item = &Topic> + use<'_> {
-        let owners = self.owners_of(topic.id);
-        owners.filter(move |(_, link)| link.tie >= Tie::Approved && counts(link.role)).map(|(owner, _)| owner)
+        let links = self.ownership().links_of(topic.id).iter();
+        let followed = links.filter(move |link| link.tie >= Tie::Approved && counts(link.role));
+        followed.filter_map(move |link| self.stored_by_id(link.owner?))
     }
 
     /// Whether a topic was made for its owners' records.
