@@ -1,7 +1,8 @@
 //! Renames in the catalog: what moves with a topic, what is refused, and retries.
 
 use busbar_machine::catalog::{
-    Catalog, Command, DEAD_LETTER_APPROVAL, Entity, EntityChange, FeatureLevel, Outcome, Rename, TopicConfig,
+    Catalog, Command, DEAD_LETTER_APPROVAL, Deletion, Entity, EntityChange, FeatureLevel, Outcome, Rename, TopicConfig,
+    TrashCommand,
 };
 use busbar_proto::{NodeId, ProducerId, Reason, TopicId};
 
@@ -155,4 +156,23 @@ fn a_queue_keeps_its_dead_letter_topic_and_its_approval() {
     world.rename("failed", "lost").unwrap();
     let expected = std::collections::BTreeMap::from(texts("tasks", "lost"));
     assert_eq!(world.catalog.entity_configs().queues()["q"], expected);
+}
+
+#[test]
+fn an_undelete_beside_the_names_next_topic_takes_its_replays_along_and_leaves_the_queues() {
+    let mut world = World::new(FeatureLevel::V15, &["a", "a.dlq"]);
+    let replay = world.claim("dlq-letters.5.a.dlq.a");
+    let set = [(DEAD_LETTER_TOPIC.to_owned(), Some("a.dlq".to_owned()))];
+    let change = EntityChange { entity: Entity::Group("q".into()), number: 1, values: [].into(), texts: set.into() };
+    world.apply(&Command::ConfigureEntity(change)).unwrap();
+
+    let id = world.id("a");
+    let deletion = Deletion { name: "a".into(), id, number: 1, principal: "ann".into(), now_ms: 7, spared: Vec::new() };
+    world.apply(&Command::Trash(TrashCommand::Delete(deletion))).unwrap();
+    let version = world.catalog.version();
+    world.create("a");
+    world.apply(&Command::Trash(TrashCommand::Undelete { id, version, name: "bb".into() })).unwrap();
+
+    assert_eq!(world.catalog.entity_configs().queues()["q"][DEAD_LETTER_TOPIC], "a.dlq");
+    assert_eq!(world.claim("dlq-letters.6.bb.dlq.bb"), replay);
 }

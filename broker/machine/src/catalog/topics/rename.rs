@@ -209,19 +209,26 @@ impl Catalog {
         let names: BTreeMap<&str, &str> = freed.map(|change| (change.from.as_str(), change.to.as_str())).collect();
 
         let producers = self.producers.named().map(|producer| producer.name.as_str());
-        let moved = producers.filter_map(|name| Some((name.to_owned(), self.producer_name_after(name, &names)?)));
+        let moved = producers.filter_map(|name| Some((name.to_owned(), self.producer_name_after(name, &names, changes)?)));
         for (from, to) in Vec::from_iter(moved) {
             self.producers.rename(&from, to);
         }
-        Arc::make_mut(&mut self.entity_configs).follow_topic_names(&names);
+        // A queue reads by name. So if the owner's name has another topic, the queue's settings are for that one.
+        if changes.first().is_some_and(|owner| names.contains_key(owner.from.as_str())) {
+            Arc::make_mut(&mut self.entity_configs).follow_topic_names(&names);
+        }
     }
 
     /// The new name of a producer of a replay or an outbox relay; `None` if it keeps its name. A partition knows a
     /// producer by its id, so under the new name it finds what it has stored.
-    fn producer_name_after(&self, name: &str, names: &BTreeMap<&str, &str>) -> Option<String> {
+    fn producer_name_after(&self, name: &str, names: &BTreeMap<&str, &str>, changes: &[NameChange]) -> Option<String> {
         if let Some(ReplayProducer { dead_letters, target }) = ReplayProducer::of(name) {
+            // A replay of dead letters that move means their own origin, even if another topic has its name now.
+            let has_moved = names.contains_key(dead_letters);
+            let change = changes.iter().find(|change| Some(change.from.as_str()) == target);
+            let change = change.filter(|change| has_moved || names.contains_key(change.from.as_str()));
+            let target = change.map(|change| change.to.as_str()).or(target);
             let dead_letters = names.get(dead_letters).copied().unwrap_or(dead_letters);
-            let target = target.map(|target| names.get(target).copied().unwrap_or(target));
             return Some(ReplayProducer { dead_letters, target }.name()).filter(|after| after != name);
         }
 
