@@ -590,9 +590,19 @@ impl TopicHandler {
 
     /// Deletes a topic from [`Self::get`], and waits until this node has applied that.
     pub async fn delete_exactly(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
+        self.delete_sparing(context, topic, Vec::new()).await
+    }
+
+    /// Like [`Self::delete_exactly`], and leaves the `spared` topics that would be deleted with `topic`.
+    pub(super) async fn delete_sparing(
+        &self,
+        context: &RequestContext,
+        topic: &Topic,
+        spared: Vec<TopicId>,
+    ) -> Result<(), Refusal> {
         let name = topic.name.as_str();
         self.authorizer.require(context, Access::DeleteTopic(name)).await?;
-        self.dispose(context, name, Some(topic), Disposal::Trash).await?;
+        self.dispose(context, name, Some(topic), spared, Disposal::Trash).await?;
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(topic.id).is_none()).await;
         Ok(())
     }
@@ -627,7 +637,7 @@ impl TopicHandler {
             self.confirm_catalog().await?;
         }
         let topic = find().or_else(|| self.deleted_with_owner(context, |topic| topic.name.as_str() == name));
-        self.dispose(context, name, topic.as_ref(), disposal).await
+        self.dispose(context, name, topic.as_ref(), Vec::new(), disposal).await
     }
 
     /// The reply topics of `topic` that the caller may not delete. No right on a shared one follows from its name, so
@@ -656,6 +666,7 @@ impl TopicHandler {
         context: &RequestContext,
         name: &str,
         topic: Option<&Topic>,
+        spared: Vec<TopicId>,
         disposal: Disposal,
     ) -> Result<v1::DeleteTopicResponse, Refusal> {
         let principal = context.caller.principal();
@@ -665,7 +676,9 @@ impl TopicHandler {
                 return Ok(v1::DeleteTopicResponse::default());
             }
             let topic = topic.ok_or_else(|| self.node.catalog.read(|catalog| catalog.topics().unknown(name)))?;
-            trash::delete(&self.node, topic, principal, self.foreign_replies(context, topic), disposal).await
+            let mut staying = self.foreign_replies(context, topic);
+            staying.extend(spared);
+            trash::delete(&self.node, topic, principal, staying, disposal).await
         };
 
         let audit = self.authorizer.audit();

@@ -317,6 +317,21 @@ async fn a_reused_name_takes_no_dead_letter_topic_from_another_topic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pruning_keeps_a_listed_dead_letter_topic_and_the_chosen_one_of_a_listed_topic() {
+    let node = single_node().await;
+    let catalog = node.broker().catalog();
+    assert!(catalog.wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V15).await);
+    apply(&node, "topics: {old: {}, old.dlq: {}, jobs: {}, failed: {}}", "").await.unwrap();
+    node.broker().relations.add_companion(&CONTEXT, "jobs", "failed").await.unwrap();
+    let id_of = |name: &str| catalog.read(|catalog| catalog.topics().by_name(name).map(|topic| topic.id));
+    let before = ["old.dlq", "failed"].map(id_of);
+
+    apply(&node, "topics: {old.dlq: {}, jobs: {}}", "prune loss").await.unwrap();
+    assert_eq!(id_of("old"), None);
+    assert_eq!(["old.dlq", "failed"].map(id_of), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn common_spellings_mean_the_same_as_the_exported_ones() {
     let lenient = "
 x-week: &week {retention: 7D, retention_bytes: 1.5GiB, max_batch_bytes: 4096.0, remote: no, cleanup: Both}

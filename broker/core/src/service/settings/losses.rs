@@ -48,7 +48,7 @@ async fn count_step(broker: &Broker, context: &RequestContext, step: &mut Step, 
             // A growth has an effect by its settings only if the file leaves the topic compacted.
             tokio::time::timeout_at(deadline, guard.of_growth(context, &topic, has_effect)).await
         }
-        Action::DeleteTopic(topic) => {
+        Action::DeleteTopic { topic, .. } => {
             tokio::time::timeout_at(deadline, guard.of_deletion(context, topic)).await.map(|loss| vec![loss])
         }
         _ => return,

@@ -183,7 +183,7 @@ async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Resul
         }
         Action::ChangeReplicas(change) => broker.topics.change_replicas(context, change).await,
         Action::ConfigureTopic(wanted) => topics::configure(broker, context, &wanted).await,
-        Action::DeleteTopic(topic) => broker.topics.delete_exactly(context, &topic).await,
+        Action::DeleteTopic { topic, spared } => broker.topics.delete_sparing(context, &topic, spared).await,
         Action::AddRules(effect, subject, permissions) => {
             broker.acls.add(context, effect, subject, permissions).await.map(drop)
         }

@@ -6,7 +6,7 @@ use busbar_machine::catalog::{
     AnyRule, Catalog, Command, Effect, KafkaAcl, NewTopic, Permission, ReplicaChange, Subject, Topic,
 };
 use busbar_proto::{
-    GroupName, Refusal, TopicName,
+    GroupName, Refusal, TopicId, TopicName,
     ops::{SettingsChange, SettingsDifference},
 };
 use serde::Serialize;
@@ -32,7 +32,11 @@ pub(super) enum Action {
     ChangeReplicas(ReplicaChange),
     /// The topic as it was read, with its new settings and properties.
     ConfigureTopic(Box<Topic>),
-    DeleteTopic(Box<Topic>),
+    DeleteTopic {
+        topic: Box<Topic>,
+        /// The topics that would be deleted with it, but that the file keeps.
+        spared: Vec<TopicId>,
+    },
     AddRules(Effect, Subject, Vec<Permission>),
     AddKafkaAcl(KafkaAcl),
     RemoveRule(AnyRule),

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
     Access, Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, MATCH_PATTERNS, NewTopic,
-    Operation, ReplicaChange, Topic, TopicConfig, TopicKind,
+    Operation, ReplicaChange, Role, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits};
 
@@ -511,19 +511,37 @@ pub(super) async fn configure(broker: &Broker, context: &RequestContext, wanted:
 
 pub(super) async fn plan_deletions(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpec>) -> Result<(), Refusal> {
     let names: BTreeSet<String> = with_records(&plan.catalog).map(|topic| topic.name.to_string()).collect();
+    let chosen = chosen_by_wanted(&plan.catalog, wanted);
+    let stays = |catalog: &Catalog, name: &str| chosen.contains(name) || is_wanted(catalog, wanted, name);
     for name in names {
         let subject = format!("topic {name}");
-        if is_wanted(&plan.catalog, wanted, &name) || !plan.prunes(&subject) {
+        if stays(&plan.catalog, &name) || !plan.prunes(&subject) {
             continue;
         }
 
         let Some(topic) = plan.catalog.topics().by_name(&name).cloned() else { continue };
         let mut change = describe(&subject, Some(&TopicSpec::brief(plan.broker.config(), &plan.catalog, &topic)), None);
         change.loss = effects::ALL_DELETED.to_owned();
+        let mut spared = plan.catalog.topics().moving_with(topic.id);
+        spared.retain(|id| plan.catalog.topics().by_id(*id).is_some_and(|it| stays(&plan.catalog, it.name.as_str())));
         plan.rehearse(Command::DeleteTopic { name, id: Some(topic.id) }).await?;
-        plan.push(Action::DeleteTopic(Box::new(topic)), change);
+        plan.push(Action::DeleteTopic { topic: Box::new(topic), spared }, change);
     }
     Ok(())
+}
+
+/// The topics that a listed topic owns although their names don't say so, and those that move with them.
+fn chosen_by_wanted(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpec>) -> BTreeSet<String> {
+    let topics = catalog.topics();
+    let mut ids = BTreeSet::new();
+    for listed in wanted.keys().filter_map(|name| topics.by_name(name)) {
+        let heirs = topics.with_heirs(listed.id).into_iter().skip(1).filter_map(|id| topics.by_id(id));
+        for chosen in heirs.filter(|heir| Role::of_name(heir.name.as_str()).is_none()) {
+            ids.insert(chosen.id);
+            ids.extend(topics.moving_with(chosen.id));
+        }
+    }
+    ids.into_iter().filter_map(|id| topics.by_id(id)).map(|topic| topic.name.to_string()).collect()
 }
 
 /// Dead letters, replay journals and replies appear by themselves, and stay with the topic or queue that they serve.

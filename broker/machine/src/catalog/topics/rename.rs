@@ -209,7 +209,8 @@ impl Catalog {
         let names: BTreeMap<&str, &str> = freed.map(|change| (change.from.as_str(), change.to.as_str())).collect();
 
         let producers = self.producers.named().map(|producer| producer.name.as_str());
-        let moved = producers.filter_map(|name| Some((name.to_owned(), self.producer_name_after(name, &names, changes)?)));
+        let moved =
+            producers.filter_map(|name| Some((name.to_owned(), self.producer_name_after(name, &names, changes)?)));
         for (from, to) in Vec::from_iter(moved) {
             self.producers.rename(&from, to);
         }
