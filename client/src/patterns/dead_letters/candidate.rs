@@ -13,6 +13,9 @@ use super::{
 };
 use crate::patterns::resumable::partition_among;
 
+/// Keys are routed by a hash of 31 bits, so a key's partition among this many is that hash.
+const SLOTS: u32 = 1 << 31;
+
 /// A dead letter's partition and offset in its own topic.
 pub(super) type Position = (u32, u64);
 
@@ -33,13 +36,12 @@ pub(super) struct Candidate {
     pub(super) is_tombstone: bool,
     /// See [`job_of`].
     pub(super) job: u128,
-    /// The partition of the record's key in the topic that the replay names, if it names one.
-    pub(super) target_partition: u32,
+    /// The key's partition among [`SLOTS`].
+    slot: u32,
 }
 
 impl Candidate {
-    /// `target_partitions` is the partition count of the topic that the replay names, or else 1.
-    pub(super) fn of(letter: &DeadLetterRecord, target_partitions: u32) -> Self {
+    pub(super) fn of(letter: &DeadLetterRecord) -> Self {
         let metadata = letter.metadata();
         let time = |name| letter.header(&stored_name(name)).and_then(|text| times::parse(text));
         Self {
@@ -54,8 +56,13 @@ impl Candidate {
             key: letter.original_key().map(|key| key_hash(key)),
             is_tombstone: letter.is_null(),
             job: job_of(letter),
-            target_partition: partition_among(target_partitions, letter.original_key(), 0),
+            slot: partition_among(SLOTS, letter.original_key(), 0),
         }
+    }
+
+    /// The partition of the record's key in a topic with this many, which must be at least one.
+    pub(super) fn partition_by_key(&self, partitions: u32) -> u32 {
+        self.slot % partitions
     }
 }
 

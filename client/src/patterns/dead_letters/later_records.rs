@@ -4,9 +4,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
-use busbar_proto::{Reason, TopicName, v1};
+use busbar_proto::{Reason, TopicId, TopicName, v1};
 
 use super::{
     DeadLetterError,
@@ -18,18 +19,21 @@ use super::{
     target::Target,
 };
 use crate::{
-    cluster::{Cluster, staleness::Staleness},
+    cluster::{Cluster, growth, staleness::Staleness},
     error::ClientError,
     missing_topic,
-    patterns::scan::{Span, stable_bounds},
+    patterns::scan::{Span, bounds, stable_bounds},
 };
 
-/// The last record of a key.
-#[derive(Clone, Copy)]
+/// How often a partition is asked whether its open transactions have ended.
+const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The latest records of a key.
+#[derive(Clone, Copy, Default)]
 struct Last {
     offset: u64,
-    timestamp_ms: i64,
-    is_replay: bool,
+    /// The highest timestamp among the records that are no replays. That of a replay is the time of the replay.
+    published_ms: Option<i64>,
 }
 
 /// What one partition holds of the candidates' keys and original records.
@@ -46,22 +50,27 @@ pub(super) async fn find(
     candidates: &[Candidate],
 ) -> Result<Vec<(Position, Omission)>, DeadLetterError> {
     // The flag says that the topic is the candidates' origin.
-    let mut by_topic: BTreeMap<(&str, bool), BTreeMap<u32, Vec<&Candidate>>> = BTreeMap::new();
+    let mut by_topic: BTreeMap<(&str, bool), Vec<&Candidate>> = BTreeMap::new();
     for candidate in candidates.iter().filter(|candidate| candidate.key.is_some()) {
-        let (topic, partition) = match target.foreign_topic(&candidate.topic, candidate.origin) {
-            Some(topic) => ((topic, false), candidate.target_partition),
+        let topic = match target.foreign_topic(&candidate.topic, candidate.origin) {
+            Some(topic) => (topic, false),
             None if candidate.origin.is_deleted() => continue,
-            None => ((candidate.topic.as_str(), true), candidate.partition),
+            None => (candidate.topic.as_str(), true),
         };
-        by_topic.entry(topic).or_default().entry(partition).or_default().push(candidate);
+        by_topic.entry(topic).or_default().push(candidate);
     }
 
     let mut omitted = Vec::new();
-    for ((topic, is_origin), by_partition) in by_topic {
-        for span in compacted_spans(cluster, topic).await? {
+    for ((topic, is_origin), candidates) in by_topic {
+        let Some(id) = id_if_compacted(cluster, topic).await? else { continue };
+        let counts = growth::partition_counts(cluster, id).await?;
+        let by_partition = partitions_of(&candidates, &counts, is_origin);
+
+        for span in settled_spans(cluster, topic, by_partition.keys().copied().collect()).await? {
             let Some(candidates) = by_partition.get(&span.partition) else { continue };
-            let oldest = candidates.iter().map(|it| it.offset.min(it.origin.shared_end())).min();
-            let from = oldest.filter(|_| is_origin).map_or(span.from, |oldest| oldest.max(span.from));
+            let has_original = |candidate: &Candidate| is_origin && candidate.partition == span.partition;
+            let start_of = |it: &Candidate| if has_original(it) { it.offset.min(it.origin.shared_end()) } else { 0 };
+            let from = candidates.iter().copied().map(start_of).min().unwrap_or(0).max(span.from);
 
             let held = match read(cluster, topic, Span { from, ..span }, candidates).await {
                 Err(error) if is_forbidden(&error) => {
@@ -70,8 +79,12 @@ pub(super) async fn find(
                 }
                 held => held?,
             };
-            for candidate in candidates {
-                let has_later = if is_origin { held.has_replaced(candidate, span) } else { held.has_newer(candidate) };
+            for &candidate in candidates {
+                let has_later = if has_original(candidate) {
+                    held.has_replaced(candidate, span)
+                } else {
+                    held.has_newer(candidate)
+                };
                 if has_later {
                     omitted.push((candidate.position, Omission::Superseded));
                 }
@@ -81,22 +94,66 @@ pub(super) async fn find(
     Ok(omitted)
 }
 
-/// The offsets of a topic's partitions if it is compacted. A replay reports a missing or hidden topic later.
-async fn compacted_spans(cluster: &Arc<Cluster>, topic: &str) -> Result<Vec<Span>, ClientError> {
+/// The candidates by the partitions that may have records of their keys, in a topic that has had these partition
+/// `counts`. A growth moves keys, so a later record may be in another partition than the original.
+fn partitions_of<'a>(
+    candidates: &[&'a Candidate],
+    counts: &[u32],
+    is_origin: bool,
+) -> BTreeMap<u32, Vec<&'a Candidate>> {
+    // Until the origin has grown, a key stays where its producer has put it.
+    let counts = if is_origin { counts.get(1..).unwrap_or_default() } else { counts };
+
+    let mut by_partition: BTreeMap<u32, Vec<&Candidate>> = BTreeMap::new();
+    for &candidate in candidates {
+        let mut partitions: BTreeSet<u32> = counts.iter().map(|count| candidate.partition_by_key(*count)).collect();
+        partitions.extend(is_origin.then_some(candidate.partition));
+        for partition in partitions {
+            by_partition.entry(partition).or_default().push(candidate);
+        }
+    }
+    by_partition
+}
+
+/// A topic's id if it is compacted. A replay reports a missing or hidden topic later.
+async fn id_if_compacted(cluster: &Arc<Cluster>, topic: &str) -> Result<Option<TopicId>, ClientError> {
     if topic.parse::<TopicName>().is_err() {
-        return Ok(Vec::new());
+        return Ok(None);
     }
 
     // The metadata comes first, because the offsets need a leader for each partition.
     let described = match Staleness::allow(missing_topic::metadata(cluster, topic)).await {
-        Err(error) if error.reason() == Some(Reason::UnknownTopic) || is_denied(&error) => return Ok(Vec::new()),
+        Err(error) if error.reason() == Some(Reason::UnknownTopic) || is_denied(&error) => return Ok(None),
         described => described?,
     };
     let is_compacted = |config: v1::TopicConfig| matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both);
-    if !described.topics.iter().any(|topic| topic.config.is_some_and(is_compacted)) {
-        return Ok(Vec::new());
+    let compacted = described.topics.iter().find(|topic| topic.config.is_some_and(is_compacted));
+    Ok(compacted.and_then(|topic| TopicId::from_slice(&topic.id)))
+}
+
+/// The readable offsets of a topic, once they include all that its `partitions` hold now. An open transaction hides
+/// every record behind it, so this waits for those that are open now.
+async fn settled_spans(
+    cluster: &Arc<Cluster>,
+    topic: &str,
+    partitions: BTreeSet<u32>,
+) -> Result<Vec<Span>, ClientError> {
+    let (mut stored, _) = bounds(cluster, topic).await?;
+    stored.retain(|span| partitions.contains(&span.partition));
+    let ends: BTreeMap<u32, u64> = stored.iter().map(|span| (span.partition, span.to)).collect();
+
+    let deadline = cluster.env.now() + cluster.request_timeout;
+    loop {
+        let (spans, _) = stable_bounds(cluster, topic).await?;
+        let held_back = spans.iter().find(|span| ends.get(&span.partition).is_some_and(|end| span.to < *end));
+        let Some(partition) = held_back.map(|span| span.partition) else { return Ok(spans) };
+        if cluster.env.now() >= deadline {
+            let what = format!("look for later records in partition {partition} of {topic:?}");
+            let last = "an open transaction hides them: replay again when it has ended".to_owned();
+            return Err(ClientError::Timeout { what, waited: cluster.request_timeout, last });
+        }
+        crate::time::sleep(TRANSACTION_POLL_INTERVAL).await;
     }
-    Ok(stable_bounds(cluster, topic).await?.0)
 }
 
 async fn read(
@@ -116,8 +173,11 @@ async fn read(
             held.originals.insert(offset);
         }
         if let Some(key) = record.key().map(|key| key_hash(key)).filter(|key| keys.contains(key)) {
-            let is_replay = record.header(REPLAYED_HEADER).is_some();
-            held.last.insert(key, Last { offset, timestamp_ms: record.timestamp_ms(), is_replay });
+            let last = held.last.entry(key).or_default();
+            last.offset = offset;
+            if record.header(REPLAYED_HEADER).is_none() {
+                last.published_ms = last.published_ms.max(Some(record.timestamp_ms()));
+            }
         }
     }
     Ok(held)
@@ -138,10 +198,9 @@ impl Held {
         has_later || (was_compacted && !candidate.is_tombstone)
     }
 
-    /// Whether another topic than the origin has a later record of the key. Only the timestamps can tell, and that of
-    /// a replayed record is the time of its replay.
+    /// Whether another partition than the original's has a later record of the key. Only the timestamps can tell.
     fn has_newer(&self, candidate: &Candidate) -> bool {
-        self.last_of(candidate).is_some_and(|last| !last.is_replay && last.timestamp_ms > candidate.timestamp_ms)
+        self.last_of(candidate).is_some_and(|last| last.published_ms > Some(candidate.timestamp_ms))
     }
 
     fn last_of(&self, candidate: &Candidate) -> Option<Last> {

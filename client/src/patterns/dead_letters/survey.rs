@@ -7,8 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_proto::Reason;
-
 use super::{
     DeadLetterError, DeadLetterFilter, DeadLetterRecord, DeadLetters, ReplayReport,
     candidate::{Candidate, Position, hash, job_of, record_of},
@@ -16,7 +14,6 @@ use super::{
     later_records, rereads,
     target::Target,
 };
-use crate::{cluster::staleness::Staleness, missing_topic};
 
 /// The dead letters of one page. Each page reads the whole dead-letter topic once.
 const PAGE_LETTERS_MAX: usize = 200_000;
@@ -131,8 +128,7 @@ impl<'a> Survey<'a> {
         }
 
         let survey = Self::new(dead, target, History::default(), DeadLetterFilter::pending());
-        let partitions = survey.target_partitions().await?;
-        let candidates = Vec::from_iter(letters.iter().map(|letter| Candidate::of(letter, partitions)));
+        let candidates = Vec::from_iter(letters.iter().map(Candidate::of));
         let page = survey.examine(&candidates, BTreeMap::new()).await?;
         Ok(page.omitted.into_keys().collect())
     }
@@ -161,7 +157,6 @@ impl<'a> Survey<'a> {
             selection = selection.after(partition, offset);
         }
 
-        let partitions = self.target_partitions().await?;
         let mut letters = self.dead.read_with(self.history.clone(), selection).await?;
         let mut candidates = Vec::new();
         let mut records = BTreeMap::new();
@@ -173,7 +168,7 @@ impl<'a> Survey<'a> {
                 continue;
             }
 
-            candidates.push(Candidate::of(&letter, partitions));
+            candidates.push(Candidate::of(&letter));
             if let Some(record) = record_of(&letter).filter(|_| self.returns_to_origin(&letter)) {
                 records.insert(record, Letters::default());
             }
@@ -236,15 +231,5 @@ impl<'a> Survey<'a> {
                 None => name == metadata.topic,
             }
         })
-    }
-
-    /// The partition count of the topic that the replay names. It is 1 if there is none, which the replay reports.
-    async fn target_partitions(&self) -> Result<u32, DeadLetterError> {
-        let Target::Topic(topic) = self.target else { return Ok(1) };
-        let described = match Staleness::allow(missing_topic::metadata(&self.dead.cluster, topic)).await {
-            Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(1),
-            described => described?,
-        };
-        Ok(described.topics.first().map_or(1, |topic| topic.partitions.len().max(1) as u32))
     }
 }

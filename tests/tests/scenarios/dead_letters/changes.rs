@@ -1,12 +1,12 @@
 //! Replays after something has happened to the record, its topic or its group: a rename, an undelete, a reset, a later
 //! record of the key, or another replay.
 
-use std::pin::pin;
+use std::{pin::pin, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{
     Cleanup, Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, DeadLetterRecord, DeliveryState, Job, Record,
-    ReplayReport, TopicId, TopicOptions, UpdateError, v1,
+    ReplayReport, TopicId, TopicOptions, UpdateError, partition_of_key, v1,
 };
 use busbar_tests::{
     cli::Busbar,
@@ -230,6 +230,39 @@ async fn a_replay_undoes_no_later_record_and_republishes_a_record_once() -> anyh
     ensure!(output.stderr.contains("2 would undo a later record"), "{output:?}");
     assert_eq!(counts(dead.republish(DeadLetterFilter::pending()).await?), (0, 4, 0));
     assert_eq!(topic::stored(&client, "profiles").await?, 6);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_record_counts_behind_an_open_transaction_and_in_a_new_partition() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let moves = |key: &String| partition_of_key(key.as_bytes(), 2) == 1;
+    let moved = (0..100).map(|number| format!("key-{number}")).find(moves).context("no key moves")?;
+    let old = ["hidden".to_owned(), moved.clone()].map(|key| Record::new("old").key(key).timestamp_ms(1_000));
+    create(&client, "prices", Cleanup::Compact, old.to_vec()).await?;
+    work(&client, "search", "prices", &[false; 2]).await?;
+    let dead = client.dead_letters("prices.dlq");
+
+    let mut producer = client.transactional_producer().id("pricing").build().await?;
+    let mut transaction = producer.begin().await?;
+    let delivery = transaction.send("prices", Record::new("open").key("other")).await?;
+    within(LIMIT, "the transaction's record", async { anyhow::Ok(delivery.await?) }).await?;
+    publish(&client, "prices", vec![Record::new("new").key("hidden")]).await?;
+    let mut plan = Box::pin(dead.plan_republish(DeadLetterFilter::pending()));
+    let early = tokio::time::timeout(Duration::from_millis(300), plan.as_mut()).await;
+    ensure!(early.is_err(), "the plan has not waited for the transaction: {early:?}");
+    transaction.abort().await;
+    assert_eq!(plan.await?.superseded, 1);
+
+    client.admin().allow_data_loss(true).grow_topic("prices", 2).await?;
+    eventually(LIMIT, "a record in the new partition", || async {
+        let producer = client.producer("prices").build().await?;
+        producer.send_and_wait(Record::new("new").key(moved.clone()).partition(1)).await?;
+        Ok(())
+    })
+    .await?;
+    assert_eq!(dead.plan_republish(DeadLetterFilter::pending()).await?.superseded, 2);
     cluster.finish().await
 }
 
