@@ -74,6 +74,7 @@ async fn progress_is_more_than_the_committed_offset() -> anyhow::Result<()> {
         Box::pin(copies_repeat_nothing(&node, "queue", " --queue")),
         Box::pin(a_file_of_plain_offsets_needs_consent(&node)),
         Box::pin(a_copied_schedule_is_delivered_once(&node)),
+        Box::pin(a_continued_copy_replaces_the_earlier_progress(&node)),
         Box::pin(no_copy_strands_a_dead_letter_or_a_replay(&node)),
         Box::pin(dead_letters_in_a_chosen_topic_count_too(&node)),
     )?;
@@ -172,6 +173,25 @@ async fn a_copied_schedule_is_delivered_once(node: &Node) -> anyhow::Result<()> 
         Ok(())
     })
     .await
+}
+
+/// Between the two runs, the group gets past the reminder in one partition, while the other's still waits.
+async fn a_continued_copy_replaces_the_earlier_progress(node: &Node) -> anyhow::Result<()> {
+    node.run("topic create alarms --partitions 2 --replicas 1").await?;
+    for partition in 0..2 {
+        node.run(&format!("pub alarms --partition {partition} --deliver-after 30d reminder")).await?;
+        node.run(&format!("pub alarms --partition {partition} finished")).await?;
+    }
+    node.run("sub alarms --group ringer -n 2").await?;
+    node.run("topic copy alarms alarms2 --group ringer --keep-open").await?;
+    node.run("group reset ringer --to latest --topic alarms --partition 1").await?;
+    node.run("topic copy alarms alarms2 --group ringer").await?;
+
+    let described = node.client.admin().describe_group("ringer").await?;
+    let in_copy = described.partitions.iter().filter(|state| state.topic == "alarms2");
+    let offsets = Vec::from_iter(in_copy.filter_map(|state| Some(state.committed.as_ref()?.offset)));
+    assert_eq!(offsets, [0, 2]);
+    Ok(())
 }
 
 async fn no_copy_strands_a_dead_letter_or_a_replay(node: &Node) -> anyhow::Result<()> {

@@ -146,7 +146,10 @@ impl CopiedGroup {
         target: &v1::DescribeTopicResponse,
         capacity: Capacity,
     ) -> (v1::ResetGroupRequest, Vec<String>) {
-        let mut request = v1::ResetGroupRequest { group: self.group.clone(), ..Default::default() };
+        // A reset that goes back would keep what an earlier run of the copy left unfinished, although the source has
+        // finished it since.
+        let goes_back = Some(false);
+        let mut request = v1::ResetGroupRequest { group: self.group.clone(), goes_back, ..Default::default() };
         let mut repeated = 0_u64;
         for position in &mut self.partitions {
             let carried = position.target.result();
