@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use busbar_delivery::{
+    progress::Progress,
     queue_state::{SavedQueue, SavedStage},
     ranges::Ranges,
     state::State,
@@ -29,7 +30,7 @@ pub(crate) type Targets = BTreeMap<PartitionKey, (PartitionKey, OffsetRange)>;
 /// A group as a pin restores it.
 pub(crate) struct PinnedGroup {
     pub(crate) group: SavedGroup,
-    /// The partitions in which the group's offset is behind the group's newest backup.
+    /// The partitions in which the group's progress is behind the group's newest backup.
     pub(crate) rewound: Vec<PartitionKey>,
 }
 
@@ -80,7 +81,9 @@ fn rewind(mut group: SavedGroup, earlier: Option<&SavedGroup>) -> PinnedGroup {
             None => bare(Offset::ZERO),
         };
 
-        if safe.committed.offset < saved.committed.offset {
+        // A scheduled record keeps the offset in place, while the group finishes later records.
+        let [newest, restored] = [&*saved, &safe].map(|it| Progress::of(it.committed.offset, &it.committed.state));
+        if newest.change_to(&restored, &(Offset::ZERO..newest.read_end())).repeated > 0 {
             rewound.push(*key);
         }
         *saved = safe;
@@ -204,6 +207,19 @@ mod tests {
         let found = pinned.group.offsets.values().map(|it| (it.committed.offset.get(), it.committed.state.is_empty()));
         assert_eq!(found.collect::<Vec<_>>(), [(9, false), (4, false), (0, true), (2, true)]);
         assert_eq!(pinned.rewound.iter().map(|key| key.partition.get()).collect::<Vec<_>>(), [1, 2]);
+    }
+
+    #[test]
+    fn a_group_is_rewound_also_behind_a_record_that_holds_its_offset() {
+        let finished_up_to = |end: u64| {
+            let mut state = State::fresh(Offset::new(4));
+            state.done.insert(Offset::new(5), Offset::new(end));
+            let mut group = group(&[(0, 4)]);
+            group.offsets.values_mut().for_each(|saved| saved.committed.state = state.encode(Offset::new(4)));
+            group
+        };
+        assert_eq!(rewind(finished_up_to(50), Some(&finished_up_to(10))).rewound.len(), 1);
+        assert_eq!(rewind(finished_up_to(50), Some(&finished_up_to(50))).rewound.len(), 0);
     }
 
     #[test]

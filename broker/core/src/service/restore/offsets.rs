@@ -271,7 +271,7 @@ impl Planner<'_> {
 
     /// Adds the groups of a pin that have offsets in `topics`. Returns the topics in which any has.
     ///
-    /// A partition is rewound if its restored offset is behind the group's newest backup, and clamped if that offset
+    /// A partition is rewound if its restored progress is behind the group's newest backup, and clamped if its offset
     /// lay outside the restored records.
     async fn report_groups(
         &self,
