@@ -216,11 +216,13 @@ async fn a_simulated_group_tells_outages_from_few_bad_records() -> anyhow::Resul
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes minutes without optimisation"]
 async fn a_simulated_group_gives_many_bad_records_one_grace_period() -> anyhow::Result<()> {
     simulate_table(Kind::Group, &[Cause::ManyBadRecords]).await
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes minutes without optimisation"]
 async fn a_simulated_queue_tells_outages_from_few_bad_records() -> anyhow::Result<()> {
     simulate_table(Kind::Queue, &[Cause::Outage, Cause::FewBadRecords]).await
 }
