@@ -243,6 +243,25 @@ async fn deleting_the_reply_topic_stops_the_requester_with_the_reason() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_first_reply_reaches_a_reply_topic_that_was_created_again() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut responder = responder(&client).await;
+    for round in ["first", "second"] {
+        cluster.create("replies", 1);
+        let witness = client.producer("replies").build().await.expect("a producer");
+        let requester = client.requester("t").reply_topic("replies").build().await.expect("a requester");
+        let respond = async { drop(next(&mut responder).await.reply(round).await.expect("accepted")) };
+        let (reply, ()) = soon("a reply", async { tokio::join!(requester.request("x", LONG), respond) }).await;
+        assert_eq!(text(&reply.expect("a reply")), round);
+
+        cluster.edit_all(|state| state.topics.remove("replies"));
+        soon("the deletion", witness.topic_deleted()).await;
+        // Let the responder see the deletion too.
+        tokio::time::sleep(SHORT).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn close_fails_waiting_requests() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;

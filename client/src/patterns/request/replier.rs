@@ -129,6 +129,11 @@ impl Producers {
             return None;
         }
 
+        // A topic that is created again is another topic, which the old producer can't reach.
+        if self.by_topic.get(topic).and_then(|used| used.slot.get()).is_some_and(Producer::is_topic_deleted) {
+            self.by_topic.remove(topic);
+        }
+
         self.clock += 1;
         let last = self.clock;
         if let Some(used) = self.by_topic.get_mut(topic) {
