@@ -1,7 +1,7 @@
 //! The trash in the catalog, and the offsets that a shard hides meanwhile.
 
 use busbar_machine::{
-    catalog::{Catalog, Command, Deletion, FeatureLevel, TopicConfig, TrashCommand},
+    catalog::{Catalog, Command, Deletion, FeatureLevel, Rename, TopicConfig, TrashCommand},
     group::{
         self, Committed, GroupShard, HeldClaim, PartitionKey, PendingCommand, Staging, TopicInfo, TopicView,
         kafka::{Change, Committer, Identity, KafkaCommand, OffsetEntry},
@@ -159,7 +159,15 @@ fn a_deletion_by_name_reaches_no_dead_letters_of_the_names_earlier_topic() {
 
     create(&mut catalog, "t", 9, 99).unwrap();
     assert_eq!(meant(&catalog), None);
-    delete(&mut catalog, deletion("t", 9, 2));
+
+    let mut renamed = catalog.clone();
+    let rename = Rename { id: id(9), from: "t".into(), to: "u".into(), number: 3 };
+    run(&mut renamed, Command::RenameTopic(rename)).unwrap();
+    assert_eq!(meant(&renamed), None);
+
+    let version = delete(&mut catalog, deletion("t", 9, 2));
+    assert_eq!(meant(&catalog), None);
+    run(&mut catalog, Command::Trash(TrashCommand::Purge { id: id(9), version, set_aside: Vec::new() })).unwrap();
     assert_eq!(meant(&catalog), None);
 }
 

@@ -83,6 +83,9 @@ pub struct Trashed {
     pub deleted_by: String,
     /// Whether a request has named this topic itself. Otherwise nobody has asked to delete its dead letters.
     pub was_named: bool,
+    /// Whether another topic has got its name since, or that of the topic that it was deleted with.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_superseded: bool,
 }
 
 impl Trashed {
@@ -118,10 +121,17 @@ impl Topics {
     /// name has had another topic, a request means that topic's dead letters, and must not reach the earlier ones.
     pub fn deleted_only_with_owner(&self, is_named: impl Fn(&Topic) -> bool) -> Option<&Topic> {
         let found = self.trash.values().filter(|it| is_named(&it.topic)).max_by_key(|it| it.version)?;
-        let owner = &self.trash.get(&found.deleted_with)?.topic.name;
-        let is_reused = self.ids.contains_key(owner)
-            || self.trash.values().any(|it| it.version > found.version && it.topic.name == *owner);
-        (!found.was_named && !is_reused).then_some(&found.topic)
+        (!found.was_named && !found.is_superseded).then_some(&found.topic)
+    }
+
+    /// Records in the trash that the topic `id` has just got its name. That must outlast the topic and its name.
+    pub(super) fn supersede_namesakes(&mut self, id: TopicId) {
+        let Some(topic) = self.by_id(id) else { return };
+        let namesakes: BTreeSet<TopicId> =
+            self.trash.values().filter(|it| it.topic.name == topic.name).map(|it| it.topic.id).collect();
+        for trashed in self.trash.values_mut() {
+            trashed.is_superseded |= namesakes.contains(&trashed.topic.id) || namesakes.contains(&trashed.deleted_with);
+        }
     }
 
     /// Like [`Self::by_id`], but also finds a topic in the trash. For the upkeep of replicas, never for a client.
@@ -295,9 +305,15 @@ impl Catalog {
             });
 
             let Some(topic) = self.topics.take_out(member) else { continue };
-            let deleted_by = principal.clone();
-            let trashed =
-                Trashed { topic, deleted_with: id, version, deleted_ms: now_ms, deleted_by, was_named: member == id };
+            let trashed = Trashed {
+                topic,
+                deleted_with: id,
+                version,
+                deleted_ms: now_ms,
+                deleted_by: principal.clone(),
+                was_named: member == id,
+                is_superseded: false,
+            };
             self.topics.trash.insert(member, trashed);
         }
         // A topic with a derived name stays if it has another owner. The name's next topic must not take it over.

@@ -105,6 +105,7 @@ impl Topics {
 
     /// Links a topic to the owner that its name stands for, and to the topics whose names are derived from its own.
     fn link_named(&mut self, id: TopicId, lacks_origin: bool) {
+        self.supersede_namesakes(id);
         let Some(topic) = self.by_id(id) else { return };
         let name = topic.name.as_str();
         let has_origin = name_before_suffix(name).is_some_and(|origin| self.by_name(origin).is_some());
