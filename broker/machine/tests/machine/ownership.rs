@@ -112,6 +112,16 @@ impl Site {
         }
     }
 
+    /// Moves a topic into the trash, and returns the command that undeletes it.
+    fn trash(&mut self, name: &str) -> Command {
+        let id = self.topic(name).id;
+        let number = self.0.version();
+        let deletion = Deletion { name: name.into(), id, number, principal: "ann".into(), now_ms: 7, spared: Vec::new() };
+        self.apply(Command::Trash(TrashCommand::Delete(deletion)));
+        let version = self.0.version();
+        Command::Trash(TrashCommand::Undelete { id, version, name: name.into() })
+    }
+
     fn replicas<const N: usize>(&self, names: [&str; N]) -> [u32; N] {
         names.map(|name| self.0.replicas_of(self.topic(name)))
     }
@@ -418,14 +428,25 @@ fn a_shared_topic_keeps_its_backup_and_replicas_for_an_owner_in_the_trash() {
     }
     site.link("t", Role::DeadLetters, "shared", Tie::Dedicated);
     site.link("other", Role::DeadLetters, "shared", Tie::Dedicated);
-    let id = site.topic("t").id;
-    let deletion = Deletion { name: "t".into(), id, number: 1, principal: "ann".into(), now_ms: 7, spared: Vec::new() };
-    site.apply(Command::Trash(TrashCommand::Delete(deletion)));
+    let _undelete = site.trash("t");
 
     site.reconfigure("other", &[], opted_out);
     site.resize("other", 1, &[]);
     assert_eq!(site.are_uploaded(["shared"]), [true]);
     assert_eq!(site.replicas(["shared"]), [3]);
+}
+
+#[test]
+fn shared_dead_letters_stay_for_an_owner_in_the_trash() {
+    let mut site = Site::at(V15);
+    site.create(&["a", "a.dlq", "b"]);
+    site.link("b", Role::DeadLetters, "a.dlq", Tie::Dedicated);
+    let undelete = site.trash("b");
+    let _undelete = site.trash("a");
+
+    site.apply(undelete);
+    let owners = site.0.topics().owners_of(site.topic("a.dlq").id);
+    assert_eq!(Vec::from_iter(owners.map(|(owner, _)| owner.name.as_str())), ["b"]);
 }
 
 #[test]

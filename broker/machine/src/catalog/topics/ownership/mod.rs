@@ -109,14 +109,23 @@ impl Topics {
         journals.map(|(owner, _)| owner).find(|owner| self.ownership().has_role(owner.id, Role::DeadLetters))
     }
 
-    /// The topics that are renamed and deleted with `owner`: those with a derived name and no other existing owner, and
+    /// Whether a topic has another owner than `owner`. For dead letters an owner in the trash counts too, because its
+    /// undelete needs them.
+    pub fn is_shared(&self, topic: TopicId, owner: TopicId) -> bool {
+        self.ownership().links_of(topic).iter().any(|link| {
+            let Some(other) = link.owner.filter(|other| *other != owner) else { return false };
+            self.by_id(other).is_some() || (link.role == Role::DeadLetters && self.trash().contains_key(&other))
+        })
+    }
+
+    /// The topics that are renamed and deleted with `owner`: those with a derived name that are not shared, and
     /// theirs in turn. Each comes after its own owner.
     pub fn moving_with(&self, owner: TopicId) -> Vec<TopicId> {
         let mut moving = Vec::new();
         let mut pending = vec![owner];
         while let Some(current) = pending.pop() {
             for (topic, link) in self.owned_by(current) {
-                let is_shared = self.owners_of(topic.id).any(|(other, _)| other.id != current);
+                let is_shared = self.is_shared(topic.id, current);
                 if link.tie == Tie::Derived && !is_shared && topic.id != owner && !moving.contains(&topic.id) {
                     moving.push(topic.id);
                     pending.push(topic.id);
