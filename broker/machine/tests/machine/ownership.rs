@@ -119,7 +119,7 @@ impl Site {
         let deletion = Deletion { name: name.into(), id, number, principal: "ann".into(), now_ms: 7, spared: Vec::new() };
         self.apply(Command::Trash(TrashCommand::Delete(deletion)));
         let version = self.0.version();
-        Command::Trash(TrashCommand::Undelete { id, version, name: name.into() })
+        Command::Trash(TrashCommand::Undelete { id, version, name: name.into(), unreachable: Vec::new(), node_replicas_max: 99 })
     }
 
     fn replicas<const N: usize>(&self, names: [&str; N]) -> [u32; N] {
@@ -447,6 +447,19 @@ fn shared_dead_letters_stay_for_an_owner_in_the_trash() {
     site.apply(undelete);
     let owners = site.0.topics().owners_of(site.topic("a.dlq").id);
     assert_eq!(Vec::from_iter(owners.map(|(owner, _)| owner.name.as_str())), ["b"]);
+}
+
+#[test]
+fn a_topic_that_was_in_the_trash_alone_catches_up_with_its_owner() {
+    let mut site = Site::at(V15);
+    site.create(&["t", "t.dlq"]);
+    let undelete = site.trash("t.dlq");
+    site.limit_batches("t", 2 * BATCH_BYTES_DEFAULT);
+    site.resize("t", 5, &[]);
+
+    site.apply(undelete);
+    assert_eq!(site.batch_limits(["t.dlq"]), [2 * BATCH_BYTES_DEFAULT + HEADER_ROOM]);
+    assert_eq!(site.replicas(["t.dlq"]), [5]);
 }
 
 #[test]

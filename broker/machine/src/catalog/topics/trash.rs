@@ -13,10 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_proto::{GroupId, Reason, Refusal, TopicId, TopicName, derived::name_before_suffix, limits};
+use busbar_proto::{GroupId, NodeId, Reason, Refusal, TopicId, TopicName, derived::name_before_suffix, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{NameChange, PARTITIONS_MAX, Tie, Topic, Topics, check_not_reserved, parse_name, properties};
+use super::{NameChange, PARTITIONS_MAX, Spare, Tie, Topic, Topics, check_not_reserved, parse_name, properties};
 use crate::catalog::{Applied, Catalog, Changed, Outcome, PlacedSet, Room, Unchanged, refusal};
 
 /// The most topics in the trash. The bucket keeps as many deleted topics.
@@ -37,6 +37,10 @@ pub enum TrashCommand {
         version: u64,
         /// The name that it gets; checked when it is applied.
         name: String,
+        /// The nodes that get no replica, if the topic needs more to match its owners.
+        unreachable: Vec<NodeId>,
+        /// The limit on each node's replicas.
+        node_replicas_max: u32,
     },
     /// Removes a topic in the trash for good, with those that were deleted with it.
     Purge {
@@ -256,7 +260,9 @@ impl Catalog {
     pub(in crate::catalog) fn apply_to_trash(&mut self, command: TrashCommand) -> Result<Applied, Refusal> {
         match command {
             TrashCommand::Delete(deletion) => self.move_to_trash(deletion),
-            TrashCommand::Undelete { id, version, name } => self.undelete(id, version, &name),
+            TrashCommand::Undelete { id, version, name, unreachable, node_replicas_max } => {
+                self.undelete(id, version, &name, Spare { unreachable: &unreachable, max: Some(node_replicas_max) })
+            }
             TrashCommand::Purge { id, version, set_aside } => self.purge(id, version, &set_aside),
         }
     }
@@ -321,7 +327,7 @@ impl Catalog {
         Ok(Changed(outcome))
     }
 
-    fn undelete(&mut self, id: TopicId, version: u64, name: &str) -> Result<Applied, Refusal> {
+    fn undelete(&mut self, id: TopicId, version: u64, name: &str, spare: Spare<'_>) -> Result<Applied, Refusal> {
         let outcome = Outcome::TopicCreated { id };
         if self.topics.by_id(id).is_some_and(|topic| topic.name.as_str() == name) {
             return Ok(Unchanged(outcome));
@@ -344,6 +350,10 @@ impl Catalog {
             self.topics.mark_if_orphaned(id);
         }
         self.follow_names(&changes);
+        // An owner hands its changes down only to the topics that exist.
+        if self.topics.owners_of(id).next().is_some() {
+            self.inherit_all(id, spare);
+        }
         Ok(Changed(outcome))
     }
 

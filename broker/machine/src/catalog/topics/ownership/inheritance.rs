@@ -201,7 +201,7 @@ impl Catalog {
     }
 
     /// Lets a topic with a new link inherit, and all that it owns.
-    pub(super) fn inherit_all(&mut self, first: TopicId, spare: Spare<'_>) {
+    pub(in crate::catalog) fn inherit_all(&mut self, first: TopicId, spare: Spare<'_>) {
         for id in self.topics.with_heirs(first) {
             self.topics.inherit_opt_out(id);
             self.topics.inherit_batch_limit(id);
