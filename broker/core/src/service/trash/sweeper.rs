@@ -35,6 +35,8 @@ const DRAIN_WAIT: Duration = Duration::from_secs(30);
 const LEADERS_WAIT: Duration = Duration::from_secs(30);
 /// How long the node may take to remove purged replicas. Until then the free space says nothing.
 const REMOVAL_WAIT: Duration = Duration::from_secs(10);
+/// How long after a deletion its last upload may still run, which needs the replicas.
+const UPLOAD_WAIT_MS: u64 = 15_000;
 /// The trash leaves a tenth of a disk free, but no more than this.
 const FREE_BYTES_MAX: u64 = 10 << 30;
 
@@ -141,7 +143,8 @@ impl Sweeper {
         // The first look at a log's size reads its directory.
         let local = node.clone();
         let Ok(sizes) = node.tasks.spawn_blocking(move || local_sizes(&local)).await else { return Vec::new() };
-        let purged = node.catalog.read(|catalog| oldest(catalog, sizes, lacking));
+        let mut purged = node.catalog.read(|catalog| oldest(catalog, sizes, lacking));
+        purged.retain(|id| !may_be_uploading(&node, *id));
         let is_purged = |it: &&Trashed| purged.contains(&it.deleted_with);
         let groups = node.catalog.read(|catalog| {
             catalog.topics().trash().values().filter(is_purged).flat_map(|it| it.topic.groups()).collect::<Vec<_>>()
@@ -205,7 +208,24 @@ fn roots_of(catalog: &Catalog, topics: BTreeSet<TopicId>) -> Vec<TopicId> {
     topics.iter().filter_map(|id| catalog.topics().trash().get(id)).map(|trashed| trashed.deleted_with).collect()
 }
 
+/// Whether the request that has deleted a topic may still be uploading it. After a purge the bucket is its only copy.
+fn may_be_uploading(node: &LocalNode, id: TopicId) -> bool {
+    let now_ms = node.clock.unix_ms();
+    node.catalog.read(|catalog| {
+        let restorable = catalog.deleted_topics().restorable();
+        catalog.topics().deleted_with(id).iter().any(|trashed| {
+            // The time of the deletion may be from a clock that is ahead.
+            let is_recent = now_ms.abs_diff(trashed.deleted_ms) < UPLOAD_WAIT_MS;
+            is_recent && restorable.get(&trashed.topic.id).is_some_and(|topic| !topic.is_uploaded)
+        })
+    })
+}
+
 async fn purge(node: Arc<LocalNode>, audit: Arc<Audit>, id: TopicId, cause: PurgeCause, may_wait: bool) {
+    if cause != PurgeCause::Expiry && may_be_uploading(&node, id) {
+        return;
+    }
+
     let family = family_of(&node, id);
     // The topic may have been undeleted and deleted again while this purge waited for its turn.
     let is_due = |first: &&Trashed| cause != PurgeCause::Expiry || has_expired(&node, first.deleted_ms);

@@ -1,10 +1,10 @@
-//! The trash: what comes back from it, and what it gives way to. Only one of these clusters has a bucket.
+//! The trash: what comes back from it, and what it gives way to. Most of these clusters have no bucket.
 
 use std::sync::Arc;
 
 use busbar_broker::config::Millis;
 use busbar_machine::{
-    catalog::{Catalog, Cleanup, FeatureLevel, TopicConfig},
+    catalog::{BucketCommand, Catalog, Cleanup, Command, Deletion, FeatureLevel, TopicConfig, TrashCommand},
     transaction::Outcome,
 };
 use busbar_proto::{NodeId, Reason, TopicId, ops::restored_topic::Status};
@@ -12,7 +12,7 @@ use busbar_proto::{NodeId, Reason, TopicId, ops::restored_topic::Status};
 use super::{
     FIRST, Site,
     mishaps::{purge, restore_with, undelete},
-    remote,
+    opted_out, remote,
 };
 use crate::tests::{
     CONTEXT, TIMEOUT, TOPIC, TestCluster, create_with, eventually, publish, transactions::Writer, until,
@@ -167,6 +167,28 @@ async fn after_a_purge_the_bucket_has_the_last_deletion_and_the_dead_letters_ret
     assert_eq!(site.records("orders").await, records);
     assert_eq!(site.topic("orders.dlq").id, letters_id);
     assert_eq!(site.offsets(), ["reader orders 3 -1 note"]);
+    site.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_early_purge_waits_for_the_last_upload() {
+    let site = Site::start(&Arc::default(), Some(FIRST), 1).await;
+    site.create("orders", 1, remote(Cleanup::Delete)).await;
+    site.create("local", 1, opted_out()).await;
+    site.publish("orders", 2).await;
+    site.publish("local", 2).await;
+
+    // The command alone uploads nothing, so the topic looks as it does during its upload.
+    let id = site.topic("orders").id;
+    let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+    let deletion = Deletion { name: "orders".into(), id, number: 1, principal: "ann".into(), now_ms, spared: Vec::new() };
+    site.submit(Command::Trash(TrashCommand::Delete(deletion))).await.unwrap();
+    delete(&site, "local").await;
+
+    site.disk.files.set_capacity(Some(400 << 20));
+    site.wait(|catalog| deletions(catalog) == ["orders"]).await;
+    site.submit(Command::Bucket(BucketCommand::NoteUploaded(id))).await.unwrap();
+    site.wait(|catalog| catalog.topics().trash().is_empty()).await;
     site.node.shutdown().await;
 }
 
