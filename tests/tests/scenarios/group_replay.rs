@@ -280,6 +280,16 @@ async fn a_group_expires_only_once_its_replays_are_done() -> anyhow::Result<()> 
     member.close().await?;
     logs("does not expire while replays wait").await?;
 
+    // They also wait in the trash.
+    client.admin().delete_topic("orders").await?;
+    let before = cluster.node(1)?.log().matches("does not expire").count();
+    eventually(LIMIT, "the expiry is postponed again", || async {
+        ensure!(cluster.node(1)?.log().matches("does not expire").count() > before);
+        Ok(())
+    })
+    .await?;
+    client.admin().restores().undelete("orders", None).await?;
+
     let mut member = builder.build().await?;
     let again = next(&mut member).await?;
     ensure!(again.is_replay(), "{again:?}");

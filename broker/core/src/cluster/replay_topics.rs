@@ -7,7 +7,7 @@ use std::{
 };
 
 use busbar_delivery::progress::Progress;
-use busbar_machine::catalog::{Command, TrashCommand};
+use busbar_machine::catalog::{Command, Role, TrashCommand};
 use busbar_machine::group::{Committed, PartitionKey};
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, derived::ReplayTopic};
 
@@ -29,6 +29,11 @@ pub(crate) fn count_waiting(node: &LocalNode, shard: &Shard, groups: &[GroupName
 
 /// Whether replays wait for a group, or this node can't tell.
 pub(crate) fn may_have_waiting(node: &LocalNode, shard: &Shard, name: &GroupName) -> bool {
+    // The offsets in a replay topic that is in the trash are hidden, and an undelete must bring its replays back.
+    let hidden: Vec<TopicId> = shard.read().group(name).into_iter().flat_map(|group| group.hidden_topics()).collect();
+    if node.catalog.read(|catalog| hidden.iter().any(|id| catalog.topics().ownership().has_role(*id, Role::Replays))) {
+        return true;
+    }
     replay_commits(shard, name).iter().any(|(key, committed)| unfinished(node, *key, committed) != Some(0))
 }
 

@@ -208,7 +208,8 @@ fn link_view(catalog: &Catalog, topic: &Topic, link: Link) -> ops::TopicLink {
     let mut view = ops::TopicLink::default();
     view.topic = topic.name.to_string();
     view.owner = owner.map(|owner| owner.name.to_string()).unwrap_or_default();
-    view.moves_with_owner = link.tie == Tie::Derived && owner.is_some_and(|owner| !topics.is_shared(topic.id, owner.id));
+    view.moves_with_owner =
+        link.tie == Tie::Derived && owner.is_some_and(|owner| !topics.is_shared(topic.id, owner.id));
     view.set_role(match link.role {
         Role::DeadLetters => ops::TopicRole::DeadLetters,
         Role::Journal => ops::TopicRole::Journal,

@@ -171,7 +171,15 @@ fn an_undelete_beside_the_names_next_topic_takes_its_replays_along_and_leaves_th
     world.apply(&Command::Trash(TrashCommand::Delete(deletion))).unwrap();
     let version = world.catalog.version();
     world.create("a");
-    world.apply(&Command::Trash(TrashCommand::Undelete { id, version, name: "bb".into(), unreachable: Vec::new(), node_replicas_max: 99 })).unwrap();
+    world
+        .apply(&Command::Trash(TrashCommand::Undelete {
+            id,
+            version,
+            name: "bb".into(),
+            unreachable: Vec::new(),
+            node_replicas_max: 99,
+        }))
+        .unwrap();
 
     assert_eq!(world.catalog.entity_configs().queues()["q"][DEAD_LETTER_TOPIC], "a.dlq");
     assert_eq!(world.claim("dlq-letters.6.bb.dlq.bb"), replay);

@@ -116,10 +116,17 @@ impl Site {
     fn trash(&mut self, name: &str) -> Command {
         let id = self.topic(name).id;
         let number = self.0.version();
-        let deletion = Deletion { name: name.into(), id, number, principal: "ann".into(), now_ms: 7, spared: Vec::new() };
+        let deletion =
+            Deletion { name: name.into(), id, number, principal: "ann".into(), now_ms: 7, spared: Vec::new() };
         self.apply(Command::Trash(TrashCommand::Delete(deletion)));
         let version = self.0.version();
-        Command::Trash(TrashCommand::Undelete { id, version, name: name.into(), unreachable: Vec::new(), node_replicas_max: 99 })
+        Command::Trash(TrashCommand::Undelete {
+            id,
+            version,
+            name: name.into(),
+            unreachable: Vec::new(),
+            node_replicas_max: 99,
+        })
     }
 
     fn replicas<const N: usize>(&self, names: [&str; N]) -> [u32; N] {

@@ -67,7 +67,16 @@ fn delete(catalog: &mut Catalog, deletion: Deletion) -> u64 {
 }
 
 fn undelete(catalog: &mut Catalog, version: u64, name: &str) -> Result<(), Reason> {
-    run(catalog, Command::Trash(TrashCommand::Undelete { id: id(1), version, name: name.to_owned(), unreachable: Vec::new(), node_replicas_max: 99 }))
+    run(
+        catalog,
+        Command::Trash(TrashCommand::Undelete {
+            id: id(1),
+            version,
+            name: name.to_owned(),
+            unreachable: Vec::new(),
+            node_replicas_max: 99,
+        }),
+    )
 }
 
 fn purge(catalog: &mut Catalog, version: u64, set_aside: &[TopicId]) -> Result<(), Reason> {
@@ -188,7 +197,13 @@ fn dead_letters_that_are_undeleted_alone_go_to_no_other_topic_of_their_owners_na
     create(&mut reused, "t", 9, 99).unwrap();
     assert_eq!(reused.topics().by_name("t.dlq"), None);
 
-    let owner = TrashCommand::Undelete { id: id(2), version: of_owner, name: "t".to_owned(), unreachable: Vec::new(), node_replicas_max: 99 };
+    let owner = TrashCommand::Undelete {
+        id: id(2),
+        version: of_owner,
+        name: "t".to_owned(),
+        unreachable: Vec::new(),
+        node_replicas_max: 99,
+    };
     run(&mut catalog, Command::Trash(owner)).unwrap();
     assert_eq!(names(&catalog), ["t", "t.dlq"]);
     assert_eq!(catalog.topics().moving_with(id(2)), [id(1)]);

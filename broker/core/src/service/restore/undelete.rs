@@ -99,7 +99,13 @@ impl RestoreHandler {
         let id = root.topic.id;
         let changes = node.catalog.read(|catalog| catalog.check_undelete(id, root.version, name))?;
         self.check_quota(&changes).await?;
-        let command = TrashCommand::Undelete { id, version: root.version, name: name.to_owned(), unreachable: node.unreachable_nodes(), node_replicas_max: node.config.limits.replicas_max };
+        let command = TrashCommand::Undelete {
+            id,
+            version: root.version,
+            name: name.to_owned(),
+            unreachable: node.unreachable_nodes(),
+            node_replicas_max: node.config.limits.replicas_max,
+        };
         node.catalog.submit(Command::Trash(command)).await.map(drop)?;
         node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await;
 

@@ -181,7 +181,8 @@ async fn an_early_purge_waits_for_the_last_upload() {
     // The command alone uploads nothing, so the topic looks as it does during its upload.
     let id = site.topic("orders").id;
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
-    let deletion = Deletion { name: "orders".into(), id, number: 1, principal: "ann".into(), now_ms, spared: Vec::new() };
+    let deletion =
+        Deletion { name: "orders".into(), id, number: 1, principal: "ann".into(), now_ms, spared: Vec::new() };
     site.submit(Command::Trash(TrashCommand::Delete(deletion))).await.unwrap();
     delete(&site, "local").await;
 
