@@ -181,12 +181,11 @@ async fn list(common: &CommonArgs) -> anyhow::Result<()> {
 
 fn old_token_text(user: &str, token: &OldToken) -> String {
     let mut text = format!("an old token of {user} is valid until {}", time_text(token.expires_at_ms));
-    if token.clients.is_empty() {
-        text += "; no use is known";
-    }
-    if !token.complete {
-        text += "; a node has not reported its clients";
-    }
+    text += &match token.uses_known_since_ms.map(time_text) {
+        Some(since) if token.clients.is_empty() => format!("; no use since {since}, when a node last started"),
+        Some(since) => format!("; uses are known since {since}, when a node last started"),
+        None => "; a node has not reported its clients".to_owned(),
+    };
 
     for client in &token.clients {
         let name = printable(client.client.as_deref().unwrap_or("an unnamed client"));

@@ -28,8 +28,12 @@ pub struct User {
 pub struct OldToken {
     /// When the last of them stops working.
     pub expires_at_ms: i64,
-    /// Who has used one since it was replaced, the latest first. A node forgets its clients when it restarts.
+    /// Who has used one since it was replaced, the latest first.
     pub clients: Vec<OldTokenClient>,
+    /// A node forgets its clients when it restarts, so uses before this time may be missing. Null if a node has not
+    /// reported its clients.
+    #[schema(required)]
+    pub uses_known_since_ms: Option<i64>,
     /// Whether all nodes have reported their clients.
     pub complete: bool,
 }
@@ -73,8 +77,15 @@ impl OldToken {
         let responses = found.iter().flat_map(|found| &found.nodes);
         let uses = responses.flat_map(|response| &response.old_token_uses).filter(|used| used.principal == user);
         let clients = clients_of(uses.collect());
-        Self { expires_at_ms, clients, complete: found.is_some_and(|found| found.missing.is_empty()) }
+        let of_all_nodes = found.filter(|found| found.missing.is_empty());
+        let uses_known_since_ms = of_all_nodes.and_then(|found| last_start_ms(&found.nodes));
+        Self { expires_at_ms, clients, uses_known_since_ms, complete: uses_known_since_ms.is_some() }
     }
+}
+
+/// Since when all nodes have noted the uses of old tokens; `None` if one notes none, as those of 0.7.0 do.
+fn last_start_ms(nodes: &[ops::ListClientsResponse]) -> Option<i64> {
+    nodes.iter().try_fold(0_i64, |latest, node| Some(latest.max(node.uses_known_since_ms?)))
 }
 
 /// Each client with its latest use on any node, the latest first.
@@ -290,5 +301,16 @@ mod tests {
             .map(|it| (it.protocol.as_str(), it.host.as_str(), it.client.as_deref(), it.idle_seconds))
             .collect();
         assert_eq!(listed, [("http", "a", Some("curl"), 1), ("grpc", "a", None, 2), ("http", "b", None, 3)]);
+    }
+
+    #[test]
+    fn uses_are_known_since_the_last_start_and_only_if_all_nodes_note_them() {
+        let node = |started_ms: Option<i64>| {
+            let mut response = ops::ListClientsResponse::default();
+            response.uses_known_since_ms = started_ms;
+            response
+        };
+        assert_eq!(last_start_ms(&[Some(10), Some(30), Some(20)].map(node)), Some(30));
+        assert_eq!(last_start_ms(&[Some(10), None].map(node)), None);
     }
 }

@@ -33,6 +33,7 @@ async fn traffic_and_old_tokens_are_shown_by_principal() -> anyhow::Result<()> {
     admin.ok("user rotate shop --overlap 1h").await?;
     admin.ok("user rotate billing --overlap 1h").await?;
     assert_eq!(admin.json("user list").await?["users"][0]["old_token"]["clients"], json!([]));
+    assert!(admin.ok("user list").await?.contains("; no use since "));
 
     shop.ok("pub t a b c").await?;
     billing.ok("sub t --from earliest --count 3").await?;

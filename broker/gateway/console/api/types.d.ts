@@ -435,6 +435,7 @@ export interface User {
   old_token: {
     expires_at_ms: number;
     clients: { protocol: string; host: string; client: string | null; idle_seconds: number }[];
+    uses_known_since_ms: number | null;
     complete: boolean;
   } | null;
 }

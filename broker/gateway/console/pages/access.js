@@ -32,7 +32,8 @@ function oldTokenView({ old_token: token }) {
     ? `used ${duration(latest.idle_seconds * 1000)} ago by ${visible(latest.client ?? "a client")} at ${latest.host}`
     : "no use is known";
   const others = token.clients.length > 1 ? ` and ${plural(token.clients.length - 1, "other client")}` : "";
-  const gap = token.complete ? "" : "; a node has not reported";
+  const since = token.uses_known_since_ms;
+  const gap = typeof since === "number" ? ` since ${dateTime(since)}` : "; a node has not reported";
   return [badge("warning", `until ${dateTime(token.expires_at_ms)}`), " ", muted(use + others + gap)];
 }
 

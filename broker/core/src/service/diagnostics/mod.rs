@@ -83,6 +83,7 @@ impl DiagnosticsHandler {
         response.node = self.node.id().get();
         response.clients = selected.by_ref().take(LISTED_MAX).collect();
         response.old_token_uses = self.authorizer.authenticator().old_token_uses();
+        response.uses_known_since_ms = Some(self.node.metrics.started_ms);
         response.incomplete = selected.next().is_some() || !has_all_kafka_clients || self.clients.is_incomplete();
         Ok(response)
     }
