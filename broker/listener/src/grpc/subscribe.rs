@@ -107,7 +107,7 @@ pub(super) fn run(
         let served = tokio::select! {
             biased;
             // With an empty list of rights, this waits only for the caller's credentials to expire or be revoked.
-            refusal = broker.authorizer.revoked(&context, &[]) => Err(refusal.to_status()),
+            refusal = broker.authorizer.reader_revoked(&context, &[]) => Err(refusal.to_status()),
             served = serve(&broker, &context, &connection, requests, &queue, support) => served,
         };
         if let Err(status) = served {

@@ -11,6 +11,7 @@ use busbar_proto::{ErrorCode, Refusal, limits::TOKEN_BYTES_MAX};
 use parking_lot::Mutex;
 
 use super::{
+    old_tokens::is_of_gateway,
     caller::{Caller, Proof},
     failures::{Failures, Source, TokenDigest},
     jwt::{JwtError, JwtProviders},
@@ -268,8 +269,14 @@ impl Authenticator {
         self.check_validity(caller, None)
     }
 
-    /// Like [`Self::revalidate`] for a client's request or open stream, which counts as a use of its token.
+    /// Like [`Self::revalidate`] for a client's request or open stream, which counts as a use of its token. The
+    /// gateway's own calls do not count.
     pub(crate) fn revalidate_use(&self, context: &RequestContext) -> Result<(), Refusal> {
+        self.check_validity(&context.caller, (!is_of_gateway(context)).then_some(context))
+    }
+
+    /// Like [`Self::revalidate_use`] for a stream of records. The gateway's counts too, because an HTTP caller reads it.
+    pub(crate) fn revalidate_reader(&self, context: &RequestContext) -> Result<(), Refusal> {
         self.check_validity(&context.caller, Some(context))
     }
 
@@ -314,7 +321,7 @@ impl Authenticator {
             }
             (None, None) => return Ok(None),
         };
-        self.check_validity(&caller, Some(context)).map(|()| Some(caller))
+        self.check_validity(&caller, (!is_of_gateway(context)).then_some(context)).map(|()| Some(caller))
     }
 
     /// Verifies a user's token or a JWT. Expiry is left to [`Self::revalidate`].

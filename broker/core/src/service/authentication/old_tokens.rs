@@ -12,11 +12,18 @@ use busbar_proto::{headers, ops};
 use parking_lot::Mutex;
 
 use crate::service::{
-    RequestContext,
+    ClientProtocol, RequestContext,
     diagnostics::{host_of, listed_text},
 };
 
 const USES_MAX: usize = 2_000;
+
+/// Whether a call is one of the gateway's client for an HTTP caller. That client outlives the caller's request, and goes
+/// on watching metadata and policies. The HTTP request itself is noted when it is authenticated.
+pub(super) fn is_of_gateway(context: &RequestContext) -> bool {
+    let name = context.client_name.as_deref().unwrap_or_default();
+    context.protocol == ClientProtocol::Http && name.starts_with(headers::HTTP_CLIENT_PREFIX)
+}
 
 #[derive(Clone)]
 struct TokenUse {
@@ -73,7 +80,6 @@ impl OldTokenUses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::ClientProtocol;
 
     #[test]
     fn a_full_table_keeps_the_latest_uses() {
@@ -86,5 +92,18 @@ mod tests {
         let kept = uses.0.lock();
         assert_eq!(kept.len(), USES_MAX);
         assert_eq!(kept.values().map(|known| known.last_used_ms).min(), Some(5));
+    }
+
+    #[test]
+    fn only_the_gateways_client_is_taken_for_the_gateway() {
+        for (protocol, name, want) in [
+            (ClientProtocol::Http, headers::HTTP_CLIENT_PREFIX, true),
+            (ClientProtocol::Http, "curl", false),
+            (ClientProtocol::Http, "", false),
+            (ClientProtocol::Grpc, headers::HTTP_CLIENT_PREFIX, false),
+        ] {
+            let context = RequestContext { client_name: Some(name.into()), ..RequestContext::anonymous(protocol) };
+            assert_eq!(is_of_gateway(&context), want, "{protocol:?} {name}");
+        }
     }
 }

@@ -296,7 +296,17 @@ impl Authorizer {
     pub async fn revoked(&self, context: &RequestContext, accesses: &[Access<'_>]) -> Refusal {
         tokio::select! {
             biased;
-            refusal = self.credentials_revoked(context) => refusal,
+            refusal = self.credentials_revoked(context, Authenticator::revalidate_use) => refusal,
+            refusal = self.rights_revoked(context, accesses) => refusal,
+        }
+    }
+
+    /// Like [`Self::revoked`], for a stream on which a caller consumes. It counts as a use of the caller's token also if
+    /// the gateway has opened it.
+    pub async fn reader_revoked(&self, context: &RequestContext, accesses: &[Access<'_>]) -> Refusal {
+        tokio::select! {
+            biased;
+            refusal = self.credentials_revoked(context, Authenticator::revalidate_reader) => refusal,
             refusal = self.rights_revoked(context, accesses) => refusal,
         }
     }
@@ -347,10 +357,10 @@ impl Authorizer {
 
     /// Resolves when the caller's credentials end, if the caller needs a valid login. Otherwise their end is at most
     /// audited, once, and the future stays pending.
-    async fn credentials_revoked(&self, context: &RequestContext) -> Refusal {
+    async fn credentials_revoked(&self, context: &RequestContext, revalidate: fn(&Authenticator, &RequestContext) -> Result<(), Refusal>) -> Refusal {
         let is_checked = self.mode() != SecurityMode::Open || self.needs_valid_login(context);
         while is_checked && context.caller.principal() != ANONYMOUS {
-            if let Err(refusal) = self.authenticator.revalidate_use(context) {
+            if let Err(refusal) = revalidate(self.authenticator(), context) {
                 match self.refuse_login(context, refusal) {
                     Ok(()) => break,
                     Err(refusal) => return refusal,

@@ -151,7 +151,7 @@ impl GroupHandler {
 
     /// Resolves when a member that joined with `request` loses its credentials, its group or one of its topics.
     pub async fn revoked(&self, context: &RequestContext, request: &JoinGroup) -> Refusal {
-        self.authorizer.revoked(context, &request.accesses()).await
+        self.authorizer.reader_revoked(context, &request.accesses()).await
     }
 
     /// Adds a member, or resumes its membership on a new stream. Only on the leader of the group's shard.

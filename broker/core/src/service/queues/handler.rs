@@ -418,7 +418,7 @@ impl QueueHandler {
         let revoked = async {
             let topics = request.rules.values().map(|(topic, _)| Access::Subscribe(topic.as_str()));
             let accesses: Vec<_> = topics.chain([Access::Group(request.worker.group.as_str())]).collect();
-            authorizer.revoked(request.context, &accesses).await
+            authorizer.reader_revoked(request.context, &accesses).await
         };
 
         let have_rules_changed = tokio::select! {
