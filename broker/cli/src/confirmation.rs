@@ -24,7 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct ConfirmArgs {
-    /// Don't ask first; without a terminal, only a pattern needs this
+    /// Don't ask first; without a terminal, only a selection needs this, such as a pattern or --idle
     #[arg(short = 'y', long)]
     yes: bool,
 }

@@ -48,6 +48,9 @@ pub struct Storage {
     /// Only with a backup and no remote storage: the time within which a record should be in the bucket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_within_ms: Option<u64>,
+    /// Only if the cluster has a bucket, and the topic is not backed up in it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacks_backup: Option<bool>,
     /// Only while a restore is in progress, during which the topic serves no client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restoring: Option<bool>,
@@ -58,6 +61,7 @@ impl From<&ops::GetRemoteStatusResponse> for Storage {
         Self {
             remote: RemoteSettings::of(status),
             backup_within_ms: status.is_backup_only.then_some(status.upload_within_ms),
+            lacks_backup: status.lacks_backup.then_some(true),
             restoring: status.restoring.then_some(true),
         }
     }

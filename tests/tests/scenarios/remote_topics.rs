@@ -295,7 +295,10 @@ async fn a_new_topic_is_backed_up_and_loses_no_option_by_it() -> anyhow::Result<
         let topic_dir = topics_dir.join(id.as_str().context("no id")?);
         ensure!(files_in(&topic_dir) > 0, "{topic} was not uploaded");
 
-        run(&busbar, &format!("topic set {topic} --no-backup")).await?;
+        let changed = run(&busbar, &format!("topic set {topic} --no-backup")).await?;
+        ensure!(changed.contains("the topic is not backed up"), "{changed}");
+        let described = run(&busbar, &format!("topic describe {topic}")).await?;
+        ensure!(described.contains("the topic is not backed up"), "{described}");
         eventually(LIMIT, "the backup is deleted", || async {
             ensure!(files_in(&topic_dir) == 0, "{topic} has objects");
             Ok(())
@@ -304,6 +307,8 @@ async fn a_new_topic_is_backed_up_and_loses_no_option_by_it() -> anyhow::Result<
     }
     run(&busbar, "topic set again --backup").await?;
     run(&busbar, "cluster upload").await?;
+    let export = cli::run(&["log", "export", "--remote", &url, "--topic", "out"]).await?;
+    ensure!(export.stderr.contains("it has no backup"), "{export:?}");
 
     let (_other_dir, other_url) = bucket()?;
     let target = ProcessCluster::start_with(1, &[("remote.url", &other_url)]).await?;

@@ -636,7 +636,10 @@ fn description_text(topic: &Description) -> String {
     let mut text = format!("{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings));
     let uploads = settings_line(&topic.storage);
     if !uploads.is_empty() {
-        text += &format!("\n{uploads}\n{}", remote::status_text(&topic.partitions));
+        text += &format!("\n{uploads}");
+    }
+    if topic.storage.remote.is_some() || topic.storage.backup_within_ms.is_some() {
+        text += &format!("\n{}", remote::status_text(&topic.partitions));
     }
     if topic.storage.restoring.is_some() {
         text += "\n\nthe topic is being restored, and serves no client until that ends";

@@ -98,8 +98,11 @@ fn limit_text(number: u64) -> Option<String> {
     (number > 0).then(|| number.to_string())
 }
 
-/// A line that follows a topic's summary; empty if the topic is not uploaded.
+/// A line that follows a topic's summary; empty in a cluster without a bucket.
 pub(super) fn settings_line(storage: &Storage) -> String {
+    if storage.lacks_backup.is_some() {
+        return "\nbackup: none; the topic is not backed up".to_owned();
+    }
     if let Some(within_ms) = storage.backup_within_ms {
         return format!("\nbackup: uploads within {}", time_text(within_ms));
     }

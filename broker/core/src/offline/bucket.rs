@@ -80,10 +80,10 @@ pub async fn remote_groups(source: &SourceCluster, only: Option<&str>) -> Result
         && groups.is_empty()
     {
         source.require_topic(name).map_err(|refusal| refusal.message)?;
-        return Err(format!(
-            "topic {name} has no records in {}: it has no remote storage, or is being restored",
-            source.dir
-        ));
+        let topic = source.catalog.found.as_ref().and_then(|(catalog, _)| catalog.topics().by_name(name));
+        let is_restoring = topic.is_some_and(|topic| topic.config.remote.is_restoring);
+        let cause = if is_restoring { "it is being restored" } else { "it has no backup" };
+        return Err(format!("topic {name} has no records in {}: {cause}", source.dir));
     }
     Ok(groups)
 }

@@ -24,6 +24,7 @@ pub(super) fn of_topic(node: &LocalNode, topic: TopicId, config: &TopicConfig) -
     let mut response = ops::GetRemoteStatusResponse::default();
     response.enabled = config.remote.is_enabled;
     response.is_backup_only = config.remote.is_enabled && !config.remote.has_remote_storage();
+    response.lacks_backup = !config.remote.is_enabled && node.config.remote.url.is_some();
     response.restoring = config.remote.is_restoring;
     if response.enabled {
         let local = config.local_retention();
