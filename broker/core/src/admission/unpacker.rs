@@ -8,12 +8,22 @@
 
 use std::sync::Arc;
 
+use busbar_proto::{
+    batch::{BatchHeader, Compression},
+    limits::RECORDS_BYTES_MAX,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinError,
 };
 
 use crate::env::Tasks;
+
+/// The limit for work that opens `batch`. A batch that is not compressed needs no memory but its own.
+pub(crate) fn limit_for(batch: &[u8]) -> usize {
+    let is_plain = BatchHeader::parse(batch).and_then(|header| header.compression()) == Ok(Compression::None);
+    if is_plain { 0 } else { RECORDS_BYTES_MAX }
+}
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -63,6 +73,7 @@ impl Unpacker {
 
 #[cfg(test)]
 mod tests {
+    use busbar_proto::batch::{BatchBuilder, BatchOptions, NO_HEADERS, ProducerState};
     use futures::FutureExt as _;
 
     use super::*;
@@ -78,5 +89,19 @@ mod tests {
         drop(other);
         assert_eq!(work.await.unwrap(), 7);
         assert_eq!(unpacker.reserved_bytes(), 0);
+    }
+
+    #[tokio::test]
+    async fn work_on_a_plain_batch_waits_for_no_memory() {
+        let limit = |compression| {
+            let mut builder = BatchBuilder::new(BatchOptions { compression, max_bytes: 1 << 20 });
+            builder.push(1, None, Some(&vec![0; 100_000]), NO_HEADERS).unwrap();
+            limit_for(&builder.build(ProducerState::NONE))
+        };
+        assert_eq!(limit(Compression::Zstd), RECORDS_BYTES_MAX);
+
+        let unpacker = Unpacker::new(Tasks::new(), RECORDS_BYTES_MAX);
+        let _all = unpacker.reserve(RECORDS_BYTES_MAX).await;
+        assert!(unpacker.reserve(limit(Compression::None)).now_or_never().is_some());
     }
 }

@@ -19,7 +19,7 @@ mod transactions;
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_machine::partition::{SetMachine, Slot, TombstoneHorizon};
-use busbar_proto::{LogIndex, NodeId, Refusal, limits::RECORDS_BYTES_MAX};
+use busbar_proto::{LogIndex, NodeId, Refusal};
 use busbar_storage::{ReadError, RewriteError, SegmentInfo, SegmentsVersion};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -368,8 +368,9 @@ impl Compactor {
         while at < range.indexes.end {
             let (entries, bytes) = range.read(&mut at, READ_BYTES).await?;
             let aborted = transactions.aborted_in(&entries).await.map_err(CompactionError::Outcome)?;
+            let limit = pass::unpacked_bytes_max(&entries);
             let scan = move || entries.into_iter().try_for_each(|entry| found.add(entry, &aborted)).map(|()| found);
-            found = self.unpacker.run(RECORDS_BYTES_MAX, scan).await??;
+            found = self.unpacker.run(limit, scan).await??;
             let due = Duration::from_secs_f64(bytes as f64 / options.bytes_per_second.max(1) as f64);
             tokio::time::sleep(due).await;
         }

@@ -9,11 +9,11 @@ use busbar_machine::{
     },
     remote::LoggedBatch,
 };
-use busbar_proto::{Offset, limits::RECORDS_BYTES_MAX};
+use busbar_proto::Offset;
 use bytes::Bytes;
 
 use super::RemoteStore;
-use crate::admission::unpacker::Unpacker;
+use crate::admission::unpacker::{Unpacker, limit_for};
 
 /// The batch without the records below `log_start`; `None` if no record is left. A batch that can't be thinned is
 /// returned whole, with a warning, because the retained records must still reach the bucket. Cancel safe.
@@ -34,7 +34,7 @@ pub(crate) async fn without_deleted(
 
     let batch = logged.batch.clone();
     let thin = move || erase_in_batch(&summary, &batch, log_start, growth_max(batch.len()));
-    let error = match unpacker.run(RECORDS_BYTES_MAX, thin).await {
+    let error = match unpacker.run(limit_for(&logged.batch), thin).await {
         // The batch needs no change.
         Ok(Ok(None)) => return Some(logged),
         Ok(Ok(Some(batch))) if batch.is_empty() => return None,

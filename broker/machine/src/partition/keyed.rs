@@ -38,6 +38,12 @@ impl<'a> KeyedEntry<'a> {
         Self { aborted, ..self }
     }
 
+    /// The batches that must be opened to learn their keys, because they have no complete key digest.
+    pub fn batches_without_digest(&self) -> Vec<&'a [u8]> {
+        let opened = self.batches().filter(|batch| !batch.bytes.is_empty() && batch.complete_digest().is_none());
+        opened.map(|batch| batch.bytes).collect()
+    }
+
     pub(super) fn is_aborted(&self, batch: &BatchSummary) -> bool {
         self.aborted.binary_search(&batch.base_offset).is_ok()
     }
@@ -96,8 +102,7 @@ pub(super) struct KeyedBatch<'a> {
 impl<'a> KeyedBatch<'a> {
     /// The keys of its records; `None` if they can't be read.
     pub(super) fn keys(&self) -> Option<BatchKeys<'a>> {
-        let is_complete = |digest: &KeyDigest<'_>| digest.len() == self.summary.record_count as usize;
-        match KeyDigest::decode(self.key_digest).ok().filter(is_complete) {
+        match self.complete_digest() {
             Some(digest) => Some(BatchKeys::Digest(self.summary.base_offset, digest)),
             None => self.open().map(BatchKeys::Records),
         }
@@ -114,6 +119,11 @@ impl<'a> KeyedBatch<'a> {
             BatchKeys::Records(open) => thin(open),
             BatchKeys::Digest(..) => thin(&self.open().filter(|open| keys.iter().eq(keys_of(open)))?),
         }
+    }
+
+    fn complete_digest(&self) -> Option<KeyDigest<'a>> {
+        let is_complete = |digest: &KeyDigest<'_>| digest.len() == self.summary.record_count as usize;
+        KeyDigest::decode(self.key_digest).ok().filter(is_complete)
     }
 
     fn open(&self) -> Option<OpenBatch> {

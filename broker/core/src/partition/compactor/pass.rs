@@ -7,13 +7,16 @@
 use std::collections::BTreeMap;
 
 use busbar_machine::partition::{
-    EntryHead, Slot, TombstoneHorizon,
+    BatchSummary, EntryHead, Slot, TombstoneHorizon,
     compaction::{self, CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::Offset;
 
 use super::{CompactionError, CompactionOptions, transactions::Aborted};
-use crate::partition::log::{ScannedEntry, entry::OpenSection};
+use crate::{
+    admission::unpacker::limit_for,
+    partition::log::{ScannedEntry, entry::OpenSection},
+};
 
 /// What a run has learned about one partition.
 #[derive(Debug, Default)]
@@ -22,6 +25,21 @@ pub(super) struct Scanned {
     /// would make later records count as scanned.
     pub(super) end: Offset,
     pub(super) findings: Findings,
+}
+
+/// The most that [`Candidates::add`] decompresses at a time for these entries.
+pub(super) fn unpacked_bytes_max(entries: &[ScannedEntry]) -> usize {
+    let sections = entries.iter().filter_map(|(_, sections)| sections.as_ref()).flatten();
+    let limits = sections.map(|section| match &section.head {
+        EntryHead::Batches { batches, .. } => limit_of_section(batches, &section.body),
+        _ => 0,
+    });
+    limits.max().unwrap_or(0)
+}
+
+fn limit_of_section(batches: &[BatchSummary], body: &[u8]) -> usize {
+    let Some(entry) = KeyedEntry::new(batches, body) else { return 0 };
+    entry.batches_without_digest().into_iter().map(limit_for).max().unwrap_or(0)
 }
 
 /// The keys that one pass decides on.
