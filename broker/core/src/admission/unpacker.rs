@@ -45,7 +45,7 @@ impl Unpacker {
     }
 
     /// Waits for `limit` bytes, in the order of arrival. They are reserved until the result is dropped. Cancel safe.
-    pub(crate) async fn reserve(&self, limit: usize) -> OwnedSemaphorePermit {
+    async fn reserve(&self, limit: usize) -> OwnedSemaphorePermit {
         let bytes = u32::try_from(limit).unwrap_or(u32::MAX);
         self.budget.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed")
     }

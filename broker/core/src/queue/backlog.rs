@@ -44,7 +44,7 @@ pub(crate) struct Counts {
 }
 
 /// A record that waits for its dead letter.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct GivenUp {
     pub(crate) offset: Offset,
     pub(crate) attempts: u32,

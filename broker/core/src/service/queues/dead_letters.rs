@@ -3,7 +3,7 @@
 //! Invariant: a record is committed as given up before it is copied, and is done only once its copy is stored. So a
 //! change of leader may store a dead letter twice, and loses none.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_delivery::dead_letter::{
     HEADERS_MAX, KAFKA_WORKERS_HEADER, Metadata, TOPIC_HEADER, TOPIC_ID_HEADER, add_key, restore_original_position,
@@ -27,7 +27,13 @@ use super::{
     letter_target::{self, Target},
     source_of,
 };
-use crate::queue::GivenUp;
+use crate::{
+    admission::{
+        budget::stopping,
+        unpacker::{Unpacker, limit_for},
+    },
+    queue::GivenUp,
+};
 
 /// The dead letters in flight for one partition: at most this many, and no further one beyond these bytes.
 const LETTERS_MAX: usize = 64;
@@ -111,15 +117,18 @@ async fn try_store(leader: &Leader, round: &mut Round) -> Result<(), Refusal> {
         return Ok(());
     };
     let maker = LetterMaker {
-        leader,
-        target: &target,
+        group: leader.queue.name.as_str().to_owned(),
+        topic: leader.topic.as_str().to_owned(),
+        partition: leader.handle.key.partition,
+        has_replays: leader.has_replays,
+        target,
         source_id: source_id(leader),
         claim,
         policy,
         copies_record: settings.copies_record,
         has_only_kafka_workers,
     };
-    publish_letters(&maker, &records, round).await
+    publish_letters(leader, &Arc::new(maker), &records, round).await
 }
 
 /// The id of the topic that the partition's records are from. For a replay topic, that is its origin.
@@ -147,9 +156,9 @@ fn is_from(record: &RecordView, target: &Target) -> bool {
 
 /// Builds the dead letters of `records`, up to a round's limits, and publishes them side by side. A letter that can't
 /// be built or published does not stop the others; the last such error is returned.
-async fn publish_letters(maker: &LetterMaker<'_>, records: &[GivenUp], round: &mut Round) -> Result<(), Refusal> {
-    let leader = maker.leader;
-    let target = maker.target;
+async fn publish_letters(leader: &Leader, maker: &Arc<LetterMaker>, records: &[GivenUp], round: &mut Round) -> Result<(), Refusal> {
+    let node = &leader.shared.node;
+    let target = &maker.target;
     let mut letters = Vec::new();
     let mut bytes = 0;
     let mut result = Ok(());
@@ -160,11 +169,8 @@ async fn publish_letters(maker: &LetterMaker<'_>, records: &[GivenUp], round: &m
             continue;
         };
 
-        // The letter is made from the decompressed record.
-        let is_plain = batch::BatchHeader::parse(&batch).and_then(|it| it.compression()) == Ok(Compression::None);
-        let unpacked_bytes = if is_plain { 0 } else { limits::RECORDS_BYTES_MAX };
-        let _reservation = leader.shared.node.admission.unpacker.reserve(unpacked_bytes).await;
-        match maker.letter(record, batch) {
+        let now_ms = node.clock.unix_ms();
+        match make_letter(&node.admission.unpacker, maker, record, batch, now_ms).await {
             Ok((partition, batch)) => {
                 bytes += batch.len();
                 let key = PartitionKey { topic: target.id, partition };
@@ -191,6 +197,24 @@ async fn publish_letters(maker: &LetterMaker<'_>, records: &[GivenUp], round: &m
     result
 }
 
+/// Like [`LetterMaker::letter`]. A compressed batch may take long to decompress, so it goes to a blocking thread.
+async fn make_letter(
+    unpacker: &Unpacker,
+    maker: &Arc<LetterMaker>,
+    given_up: &GivenUp,
+    batch: Bytes,
+    now_ms: i64,
+) -> Result<(PartitionId, Bytes), Refusal> {
+    let limit = limit_for(&batch);
+    if limit == 0 {
+        return maker.letter(given_up, batch, now_ms);
+    }
+
+    let maker = Arc::clone(maker);
+    let given_up = given_up.clone();
+    unpacker.run(limit, move || maker.letter(&given_up, batch, now_ms)).await.map_err(|_| stopping())?
+}
+
 /// The record in a batch that has only one or, if it can't be decoded, a record with the batch as its value. Only in
 /// the second case, also returns the number of records in the batch.
 fn record_of(given_up: &GivenUp, batch: Bytes) -> (RecordView, Option<u32>) {
@@ -206,9 +230,13 @@ fn record_of(given_up: &GivenUp, batch: Bytes) -> (RecordView, Option<u32>) {
     (whole, Some(records))
 }
 
-struct LetterMaker<'a> {
-    leader: &'a Leader,
-    target: &'a Target,
+struct LetterMaker {
+    group: String,
+    /// For a partition of the queue's replay topic, the origin.
+    topic: String,
+    partition: PartitionId,
+    has_replays: bool,
+    target: Target,
     source_id: Option<TopicId>,
     claim: u64,
     /// The policy that sets the limit on deliveries.
@@ -217,13 +245,13 @@ struct LetterMaker<'a> {
     has_only_kafka_workers: bool,
 }
 
-impl LetterMaker<'_> {
+impl LetterMaker {
     /// The dead letter of a record, and its partition. It is never cut to fit, because it may become the last copy.
-    fn letter(&self, given_up: &GivenUp, batch: Bytes) -> Result<(PartitionId, Bytes), Refusal> {
-        let Self { leader, target, .. } = self;
+    fn letter(&self, given_up: &GivenUp, batch: Bytes, now_ms: i64) -> Result<(PartitionId, Bytes), Refusal> {
+        let target = &self.target;
         let offset = given_up.offset;
         let (mut record, batch_records) = record_of(given_up, batch);
-        if leader.has_replays {
+        if self.has_replays {
             restore_original_position(&mut record);
         }
         if is_from(&record, target) {
@@ -239,12 +267,12 @@ impl LetterMaker<'_> {
         }
 
         let mut headers = self.headers(given_up, &record, batch_records);
-        let source = leader.handle.key.partition;
+        let source = self.partition;
         let mut key = record.key.clone().filter(|_| self.copies_record);
         let value = record.value.as_deref().map(|value| if self.copies_record { value } else { &[][..] });
         // If the topic takes no record without a key, make one from the record's position.
         if key.is_none() && target.needs_keys {
-            add_key(leader.topic.as_str(), source, record.offset, &mut key, &mut headers);
+            add_key(&self.topic, source, record.offset, &mut key, &mut headers);
         }
 
         // A topic with a key index takes a record only in the partition of the key that it is stored with.
@@ -254,7 +282,7 @@ impl LetterMaker<'_> {
             None => PartitionId::new(source.get() % target.partitions),
         };
 
-        let batch = self.encode(key.as_deref(), value, &headers);
+        let batch = self.encode(now_ms, key.as_deref(), value, &headers);
         let batch = batch.ok_or_else(|| Refusal::new(Reason::BatchTooLarge, too_large(offset.get(), &target.name)))?;
         Ok((partition, batch))
     }
@@ -279,11 +307,11 @@ impl LetterMaker<'_> {
         }
 
         let metadata = Metadata {
-            group: self.leader.queue.name.as_str(),
-            topic: self.leader.topic.as_str(),
+            group: &self.group,
+            topic: &self.topic,
             topic_id: self.source_id,
             claim: Some(self.claim),
-            partition: self.leader.handle.key.partition.get(),
+            partition: self.partition.get(),
             offset: record.offset.get(),
             timestamp_ms: record.timestamp_ms,
             attempts: given_up.attempts,
@@ -302,13 +330,78 @@ impl LetterMaker<'_> {
     }
 
     /// A batch that the target takes. The original may have fitted its topic only because it was compressed.
-    fn encode(&self, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[(String, Bytes)]) -> Option<Bytes> {
+    fn encode(&self, now_ms: i64, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[(String, Bytes)]) -> Option<Bytes> {
         let plain = BatchOptions { compression: Compression::None, max_bytes: self.target.batch_bytes };
         let compressed = BatchOptions { compression: Compression::Zstd, max_bytes: limits::RECORDS_BYTES_MAX };
         [plain, compressed].into_iter().find_map(|options| {
             let mut builder = BatchBuilder::large(options, value.map_or(0, <[u8]>::len));
-            builder.push(self.leader.shared.node.clock.unix_ms(), key, value, headers).ok()?;
+            builder.push(now_ms, key, value, headers).ok()?;
             Some(builder.build(ProducerState::NONE)).filter(|batch| batch.len() <= self.target.batch_bytes)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::batch::NO_HEADERS;
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::env::Tasks;
+
+    fn maker() -> Arc<LetterMaker> {
+        let target = Target {
+            name: "t.dlq".to_owned(),
+            id: TopicId::from_bytes([1; 16]),
+            partitions: 1,
+            batch_bytes: 1 << 20,
+            needs_keys: false,
+            has_key_index: false,
+        };
+        Arc::new(LetterMaker {
+            group: "q".to_owned(),
+            topic: "t".to_owned(),
+            partition: PartitionId::new(0),
+            has_replays: false,
+            target,
+            source_id: None,
+            claim: 1,
+            policy: None,
+            copies_record: true,
+            has_only_kafka_workers: false,
+        })
+    }
+
+    #[test]
+    fn a_compressed_record_is_copied_on_a_blocking_thread() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_time().build().unwrap();
+        runtime.block_on(async {
+            let tasks = Tasks::new();
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            let only_thread = tasks.spawn_blocking(move || released.recv());
+
+            let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::Zstd, max_bytes: 1 << 20 });
+            builder.push(1, None, Some(&vec![0; 100_000]), NO_HEADERS).unwrap();
+            let given_up = GivenUp {
+                offset: Offset::default(),
+                attempts: 1,
+                reason: "bad".into(),
+                is_exhausted: false,
+                batch_records: None,
+                first_ms: 1,
+                last_ms: 1,
+            };
+            let unpacker = Unpacker::new(tasks.clone(), limits::RECORDS_BYTES_MAX);
+            let maker = maker();
+            let mut making = Box::pin(make_letter(&unpacker, &maker, &given_up, builder.build(ProducerState::NONE), 2));
+            assert!((&mut making).now_or_never().is_none());
+            assert_eq!(unpacker.reserved_bytes(), limits::RECORDS_BYTES_MAX);
+
+            release.send(()).unwrap();
+            only_thread.await.unwrap().unwrap();
+            let (_, letter) = making.await.unwrap();
+            let (record, _) = record_of(&given_up, letter);
+            assert_eq!(record.value.as_ref().map(Bytes::len), Some(100_000));
+        });
     }
 }
