@@ -19,7 +19,7 @@ use axum::{
     http::header::CONTENT_TYPE,
     response::{IntoResponse as _, Response},
 };
-use busbar_client::{Reason, Refusal, internal::DecompressionBudget};
+use busbar_client::{History, Reason, Refusal, internal::DecompressionBudget};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
@@ -46,7 +46,9 @@ struct Shared {
     /// Waiters get room in the order of this lock.
     queue: Mutex<()>,
     /// One permit for each page that is being read.
-    page_turns: Semaphore,
+    page_turns: Arc<Semaphore>,
+    /// Half as many, for the reads that keep their turn while they wait for a leader.
+    long_turns: Semaphore,
     batches: DecompressionBudget,
 }
 
@@ -64,8 +66,10 @@ struct Charged {
 impl ResponseBudget {
     pub(crate) fn new(limit: usize) -> Self {
         let (used, freed, queue) = Default::default();
-        let page_turns = Semaphore::new((limit / PAGE_BYTES).max(1));
-        Self(Arc::new(Shared { limit, used, freed, queue, page_turns, batches: DecompressionBudget::new(limit) }))
+        let turns = (limit / PAGE_BYTES).max(1);
+        let page_turns = Arc::new(Semaphore::new(turns));
+        let long_turns = Semaphore::new(turns.div_ceil(2));
+        Self(Arc::new(Shared { limit, used, freed, queue, page_turns, long_turns, batches: DecompressionBudget::new(limit) }))
     }
 
     /// The budget for decompressing the batches from which the responses take their records.
@@ -73,10 +77,19 @@ impl ResponseBudget {
         &self.0.batches
     }
 
+    /// Makes each page of `history` wait for a turn. Read it within [`Self::batches`].
+    pub(crate) fn in_turns(&self, history: History) -> History {
+        history.in_turns(Arc::clone(&self.0.page_turns), TURN_TIMEOUT)
+    }
+
     /// Waits for a turn, and runs `read`, which fetches stored records of unknown size. Its batches are decompressed
-    /// within [`Self::batches`].
+    /// within [`Self::batches`]. Such reads leave half of the turns to others, because they may wait for a leader.
     pub(crate) async fn read_page<T>(&self, read: impl Future<Output = T>) -> Result<T, Refusal> {
-        let _turn = tokio::time::timeout(TURN_TIMEOUT, self.0.page_turns.acquire()).await.map_err(|_| {
+        let turns = async {
+            let long_turn = self.0.long_turns.acquire().await;
+            (long_turn, self.0.page_turns.acquire().await)
+        };
+        let _turns = tokio::time::timeout(TURN_TIMEOUT, turns).await.map_err(|_| {
             let message = "this node is reading as many pages of records as its memory allows";
             Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1))
         })?;
@@ -159,8 +172,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_pages_that_fit_are_read_at_once() {
-        let budget = ResponseBudget::new(3 * PAGE_BYTES);
+    async fn reads_that_may_wait_long_take_half_of_the_turns() {
+        let budget = ResponseBudget::new(6 * PAGE_BYTES);
         let started = AtomicUsize::new(0);
         let read = || async {
             started.fetch_add(1, SeqCst);

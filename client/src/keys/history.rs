@@ -1,10 +1,11 @@
 //! Pages through a key's retained records.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{Reason, Refusal, limits::HISTORY_PAGE_RECORDS_MAX, v1};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{KeyRecord, Keys, Version, gather::Failure, read::open_record, retry::Retry, topics::Topic};
 use crate::{
@@ -40,6 +41,8 @@ pub struct History {
     /// The incarnation of the first page.
     incarnation: Option<u64>,
     has_ended: bool,
+    /// What a request must have a permit of, and how long it waits for one.
+    turns: Option<(Arc<Semaphore>, Duration)>,
 }
 
 /// A page of a [`History`].
@@ -70,6 +73,7 @@ impl History {
             page_size: HISTORY_PAGE_RECORDS_MAX,
             incarnation: None,
             has_ended: false,
+            turns: None,
         }
     }
 
@@ -98,6 +102,14 @@ impl History {
         self
     }
 
+    /// For the gateway, which limits the pages in its memory. A page holds a permit of `turns` only while it is requested
+    /// and decoded, and not while it waits for a leader. It fails with `OVERLOADED` if it gets none within `patience`.
+    #[doc(hidden)]
+    pub fn in_turns(mut self, turns: Arc<Semaphore>, patience: Duration) -> Self {
+        self.turns = Some((turns, patience));
+        self
+    }
+
     /// The next page, or `None` after the last. The first call always returns a page, perhaps an empty one. After an
     /// error or a dropped call, the next call reads the same page.
     ///
@@ -112,7 +124,7 @@ impl History {
 
     fn read_page(&mut self) -> BoxFuture<'_, Result<HistoryPage, ClientError>> {
         Box::pin(async move {
-            let (topic, response) = self.ask().await?;
+            let (topic, response, _turn) = self.ask().await?;
             let v1::KeyHistoryResponse { incarnation, batches, has_more, log_start, current, is_compacted } = response;
             if self.incarnation.is_some_and(|first| first != incarnation) {
                 let message = "the topic was created again or restored since the first page: read the history again";
@@ -142,7 +154,16 @@ impl History {
         })
     }
 
-    async fn ask(&self) -> Result<(Arc<Topic>, v1::KeyHistoryResponse), ClientError> {
+    async fn turn(&self) -> Result<Option<OwnedSemaphorePermit>, ClientError> {
+        let Some((turns, patience)) = &self.turns else { return Ok(None) };
+        if let Ok(Ok(turn)) = time::timeout(*patience, Arc::clone(turns).acquire_owned()).await {
+            return Ok(Some(turn));
+        }
+        let message = "this node is reading as many pages of records as its memory allows";
+        Err(Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1)).into())
+    }
+
+    async fn ask(&self) -> Result<(Arc<Topic>, v1::KeyHistoryResponse, Option<OwnedSemaphorePermit>), ClientError> {
         let mut retry = Retry::new(&self.keys, "read a key's history");
         loop {
             let topic = retry.topic().await?;
@@ -157,12 +178,20 @@ impl History {
                 newest_first: self.newest_first,
             };
 
+            // The wait for a turn has its own limit, and must not use up the time for the request.
+            let queued_at = leader.cluster.env.now();
+            let turn = self.turn().await?;
+            let waited = leader.cluster.env.now().saturating_duration_since(queued_at);
+            retry.deadline += waited;
+            retry.send_before += waited;
+
             let route = leader.route();
             let failure = match time::timeout_at(retry.deadline, leader.send(&request)).await {
-                Ok(Ok(response)) => return Ok((topic.clone(), response)),
+                Ok(Ok(response)) => return Ok((topic.clone(), response, turn)),
                 Ok(Err(error)) => Failure::Error(error),
                 Err(_) => Failure::TimedOut { was_sent: true },
             };
+            drop(turn);
             retry.after(failure, leader, route).await?;
         }
     }

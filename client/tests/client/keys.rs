@@ -410,3 +410,33 @@ async fn a_counter_stays_exact_under_faults() -> anyhow::Result<()> {
     assert_eq!(cluster.values(0), (1..=60).map(|number: u32| number.to_string()).collect::<Vec<_>>());
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_history_without_a_leader_leaves_its_turn_to_others() -> anyhow::Result<()> {
+    let cluster = Cluster::start(2);
+    create(&cluster, 1);
+    cluster.create("leaderless", 1);
+    cluster.edit_all(|state| {
+        let topic = state.topics.get_mut("leaderless").expect("the topic");
+        topic.key_index = true;
+        topic.partitions[0].leader = 0;
+    });
+    let client = cluster.client().await;
+    let turns = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
+    let history = |topic: &str| client.keys(topic).history("a").in_turns(turns.clone(), SECOND);
+
+    let mut waiting = history("leaderless");
+    let mut waiting_page = Box::pin(waiting.next_page());
+    assert!(timeout(SECOND, &mut waiting_page).await.is_err());
+    let mut other = history("t");
+    tokio::select! {
+        page = &mut waiting_page => anyhow::bail!("the wait for a leader has ended: {page:?}"),
+        page = other.next_page() => assert!(page?.is_some()),
+    }
+
+    drop(waiting_page);
+    let _only_turn = turns.acquire().await?;
+    let refused = history("t").next_page().await.expect_err("there is no turn");
+    assert_eq!(refused.reason(), Some(Reason::Overloaded));
+    Ok(())
+}

@@ -182,13 +182,14 @@ pub(super) async fn get_key_history(
     let after = after.map_err(|_| Problem::invalid("after must be the `next` of a page, or a version"))?;
 
     let history = caller.client().keys(&path.topic).history(&path.key).page_size(paging.limit()?);
-    let mut history = match (order.newest_first == Some(true), after) {
+    let history = match (order.newest_first == Some(true), after) {
         (true, Some(after)) => history.newest_first().before_offset(after.offset()),
         (true, None) => history.newest_first(),
         (false, Some(after)) => history.from_offset(after.offset().saturating_add(1)),
         (false, None) => history,
     };
-    let page = gateway.documents.read_page(history.next_page()).await??;
+    let mut history = gateway.documents.in_turns(history);
+    let page = gateway.documents.batches().scope(history.next_page()).await?;
     let page = page.ok_or_else(|| Problem::new(Reason::Internal, "the history has no page"))?;
 
     let found = page.records.first().map(KeyRecord::version).or(page.current);
