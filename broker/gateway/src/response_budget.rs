@@ -69,7 +69,15 @@ impl ResponseBudget {
         let turns = (limit / PAGE_BYTES).max(1);
         let page_turns = Arc::new(Semaphore::new(turns));
         let long_turns = Semaphore::new(turns.div_ceil(2));
-        Self(Arc::new(Shared { limit, used, freed, queue, page_turns, long_turns, batches: DecompressionBudget::new(limit) }))
+        Self(Arc::new(Shared {
+            limit,
+            used,
+            freed,
+            queue,
+            page_turns,
+            long_turns,
+            batches: DecompressionBudget::new(limit),
+        }))
     }
 
     /// The budget for decompressing the batches from which the responses take their records.

@@ -138,3 +138,31 @@ impl Filters {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::{
+        batch::{BatchBuilder, BatchHeader, BatchOptions, Compression, NO_HEADERS, ProducerState},
+        limits::RECORDS_BYTES_MAX,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_scan_reserves_memory_only_if_it_decompresses_a_batch() {
+        let limit = |compressions: [Compression; 2]| {
+            let mut summaries = Vec::new();
+            let mut body: Vec<u8> = Vec::new();
+            for compression in compressions {
+                let mut builder = BatchBuilder::new(BatchOptions { compression, max_bytes: 1 << 20 });
+                builder.push(1, None, Some(&vec![0; 100_000]), NO_HEADERS).unwrap();
+                let batch = builder.build(ProducerState::NONE);
+                summaries.push(BatchSummary::of(&BatchHeader::parse(&batch).unwrap(), Offset::default()));
+                body.extend_from_slice(&batch);
+            }
+            limit_of_section(&summaries, &body)
+        };
+        assert_eq!(limit([Compression::None, Compression::None]), 0);
+        assert_eq!(limit([Compression::None, Compression::Zstd]), RECORDS_BYTES_MAX);
+    }
+}

@@ -11,11 +11,11 @@ use busbar_proto::{ErrorCode, Refusal, limits::TOKEN_BYTES_MAX};
 use parking_lot::Mutex;
 
 use super::{
-    old_tokens::is_of_gateway,
     caller::{Caller, Proof},
     failures::{Failures, Source, TokenDigest},
     jwt::{JwtError, JwtProviders},
     login::Login,
+    old_tokens::is_of_gateway,
     scram::ScramChallenge,
     user_token,
     user_verifier::UserVerifier,

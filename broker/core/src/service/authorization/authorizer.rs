@@ -357,7 +357,11 @@ impl Authorizer {
 
     /// Resolves when the caller's credentials end, if the caller needs a valid login. Otherwise their end is at most
     /// audited, once, and the future stays pending.
-    async fn credentials_revoked(&self, context: &RequestContext, revalidate: fn(&Authenticator, &RequestContext) -> Result<(), Refusal>) -> Refusal {
+    async fn credentials_revoked(
+        &self,
+        context: &RequestContext,
+        revalidate: fn(&Authenticator, &RequestContext) -> Result<(), Refusal>,
+    ) -> Refusal {
         let is_checked = self.mode() != SecurityMode::Open || self.needs_valid_login(context);
         while is_checked && context.caller.principal() != ANONYMOUS {
             if let Err(refusal) = revalidate(self.authenticator(), context) {

@@ -156,7 +156,12 @@ fn is_from(record: &RecordView, target: &Target) -> bool {
 
 /// Builds the dead letters of `records`, up to a round's limits, and publishes them side by side. A letter that can't
 /// be built or published does not stop the others; the last such error is returned.
-async fn publish_letters(leader: &Leader, maker: &Arc<LetterMaker>, records: &[GivenUp], round: &mut Round) -> Result<(), Refusal> {
+async fn publish_letters(
+    leader: &Leader,
+    maker: &Arc<LetterMaker>,
+    records: &[GivenUp],
+    round: &mut Round,
+) -> Result<(), Refusal> {
     let node = &leader.shared.node;
     let target = &maker.target;
     let mut letters = Vec::new();
@@ -330,7 +335,13 @@ impl LetterMaker {
     }
 
     /// A batch that the target takes. The original may have fitted its topic only because it was compressed.
-    fn encode(&self, now_ms: i64, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[(String, Bytes)]) -> Option<Bytes> {
+    fn encode(
+        &self,
+        now_ms: i64,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        headers: &[(String, Bytes)],
+    ) -> Option<Bytes> {
         let plain = BatchOptions { compression: Compression::None, max_bytes: self.target.batch_bytes };
         let compressed = BatchOptions { compression: Compression::Zstd, max_bytes: limits::RECORDS_BYTES_MAX };
         [plain, compressed].into_iter().find_map(|options| {
@@ -374,7 +385,8 @@ mod tests {
 
     #[test]
     fn a_compressed_record_is_copied_on_a_blocking_thread() {
-        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_time().build().unwrap();
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_time().build().unwrap();
         runtime.block_on(async {
             let tasks = Tasks::new();
             let (release, released) = std::sync::mpsc::channel::<()>();
