@@ -26,6 +26,7 @@ use super::{
     priority::RankOrder,
     queue_worker::QueueWorker,
     received::Received,
+    replay_gate::ReplayGate,
     stats::GroupStats,
     worker::next_batch,
 };
@@ -71,6 +72,7 @@ pub struct GroupConsumer {
     /// Only with priorities; see `FIRST_FETCH_TIMEOUT`.
     first_fetch_until: Option<Instant>,
     timer: Pin<Box<Sleep>>,
+    replays: ReplayGate,
 }
 
 /// The partitions of one rank, which take turns.
@@ -109,7 +111,17 @@ impl GroupConsumer {
         let order = RankOrder::new(&member.options);
         let ending = member.clone();
         member.tasks.on_runtime_end(move || ending.fail(GroupError::RuntimeEnded));
-        Self { member, worker, items, rounds, partitions_version: 0, order, first_fetch_until: None, timer }
+        Self {
+            member,
+            worker,
+            items,
+            rounds,
+            partitions_version: 0,
+            order,
+            first_fetch_until: None,
+            timer,
+            replays: ReplayGate::default(),
+        }
     }
 
     /// Waits for the next record. Returns `None` after [`Self::close`] or [`GroupHandle::stop`].
@@ -301,6 +313,7 @@ impl GroupConsumer {
     /// `has_left`. `lose_all` drops the partitions that were not released in time, without a commit.
     fn shut_down(&mut self) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
+            self.replays.cancel();
             if let Some(worker) = &self.worker {
                 return worker.close().await;
             }
@@ -366,8 +379,31 @@ impl GroupConsumer {
             return Polled::Found(Ok(None));
         }
         if self.member.is_paused.load(Ordering::Acquire) {
+            self.replays.cancel();
             return Polled::Nothing(None);
         }
+
+        // The coordinator may have given the held record's partition to another member.
+        if self.replays.is_checking() && self.worker.is_none() && self.member.session_expired(self.member.clock().now) {
+            self.replays.cancel();
+        }
+        if let Some(record) = self.replays.take() {
+            return Polled::Found(Ok(Some(record)));
+        }
+        if self.replays.is_checking() {
+            return Polled::Nothing(None);
+        }
+        match self.lease_next() {
+            Polled::Found(Ok(Some(record))) => match self.replays.admit(record) {
+                Some(record) => Polled::Found(Ok(Some(record))),
+                None => Polled::Nothing(None),
+            },
+            other => other,
+        }
+    }
+
+    /// Takes a record from the queue's worker or from a partition's window.
+    fn lease_next(&mut self) -> Polled {
         if let Some(worker) = &self.worker {
             return match worker.poll() {
                 Ok(record) => Polled::Found(Ok(Some(record))),

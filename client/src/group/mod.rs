@@ -13,6 +13,7 @@
 // | `control/` | policies, the breaker and injected faults |
 // | `queue_worker/` | a consumer that is a worker of a queue, in place of a member's tasks |
 // | `internal` | what only the command, the gateway and push need |
+// | `replay_gate` | holds a replayed record back while its key is checked for a later record |
 // | `priority` | the order in which a member or a worker takes its topics |
 // | `rules` | the delivery rules in which `busbar push` differs |
 // | `callback`, `hook` | functions of the application that a member calls, or awaits |
@@ -42,6 +43,7 @@ mod progress;
 mod queue_worker;
 mod received;
 mod removed;
+mod replay_gate;
 mod reports;
 mod rules;
 mod stats;

@@ -48,6 +48,7 @@ use crate::{
     data_loss::LongDelays,
     dead_letter_topic,
     error::ClientError,
+    patterns::dead_letters::ReplayCheck,
     resilience::RETRY_BACKOFF,
 };
 
@@ -84,6 +85,7 @@ struct Shared {
     /// The topics of the patterns that were pulled.
     sets: Mutex<BTreeMap<TopicSelection, Arc<TopicSet>>>,
     replays: Arc<ReplayTopics>,
+    replay_check: ReplayCheck,
     /// Chooses the leader that a pull asks first.
     rotation: AtomicUsize,
     long_delays: LongDelays,
@@ -100,6 +102,7 @@ impl Queue {
                 opened: Mutex::default(),
                 sets: Mutex::default(),
                 replays: Arc::default(),
+                replay_check: ReplayCheck::default(),
                 rotation,
                 long_delays: LongDelays::default(),
             }),

@@ -21,7 +21,7 @@ use futures::future::BoxFuture;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    LeasedRecord, PullOptions, Queue, check_topics,
+    LeasedRecord, PullOptions, Queue, Settle, check_topics,
     exchange::{self, HEDGE_DELAY, Leases, RESPONSE_TIMEOUT, WAIT_MAX},
     is_moving_start,
 };
@@ -33,6 +33,7 @@ use crate::{
     },
     consumer::StartAt,
     error::ClientError,
+    patterns::dead_letters::{DeadLetterError, ReplayCheck},
     resilience::RETRY_BACKOFF,
     runtime::{env::FAR, task::Kind},
 };
@@ -116,13 +117,78 @@ pub(super) fn pull<'a>(
 
         request.from_first_record = matched.is_some();
 
-        let rotation = queue.shared.rotation.fetch_add(1, Ordering::Relaxed);
-        let (outcomes, received) = mpsc::channel(1);
-        let leaders = BTreeMap::new();
-        Pull { queue, topics, matched, request, deadline, rotation, leaders, outcomes, last_error: None }
-            .run(received)
-            .await
+        loop {
+            let (outcomes, received) = mpsc::channel(1);
+            let pull = Pull {
+                queue,
+                topics: topics.clone(),
+                matched: matched.clone(),
+                request: request.clone(),
+                deadline,
+                rotation: queue.shared.rotation.fetch_add(1, Ordering::Relaxed),
+                leaders: BTreeMap::new(),
+                outcomes,
+                last_error: None,
+            };
+            let leased = pull.run(received).await?;
+            if !leased.iter().any(|leased| ReplayCheck::applies_to(&leased.record)) {
+                return Ok(leased);
+            }
+
+            // An empty result must not hide a backlog.
+            let current = without_outdated_replays(queue, leased).await?;
+            if !current.is_empty() {
+                return Ok(current);
+            }
+        }
     })
+}
+
+/// Finishes the replayed records whose key has a later record, and returns the other records.
+async fn without_outdated_replays(queue: &Queue, leased: Vec<LeasedRecord>) -> Result<Vec<LeasedRecord>, ClientError> {
+    let cluster = &queue.cluster;
+    let started = cluster.env.now();
+    let mut current = Vec::new();
+    let mut settlements = Vec::new();
+    let mut failure: Option<DeadLetterError> = None;
+    for job in leased {
+        if !ReplayCheck::applies_to(&job.record) {
+            current.push(job);
+            continue;
+        }
+
+        if failure.is_none() {
+            let checked = queue.shared.replay_check.is_outdated(cluster, &job.record).await;
+            match checked {
+                Ok(false) => {
+                    current.push(job);
+                    continue;
+                }
+                Ok(true) => {
+                    settlements.push((job.receipt, Settle::Ack));
+                    continue;
+                }
+                Err(error) => failure = Some(error),
+            }
+        }
+        settlements.push((job.receipt, Settle::Release { after: ReplayCheck::RETRY_DELAY }));
+    }
+    if !settlements.is_empty() {
+        // If this fails, the leases expire, and the records are checked again.
+        drop(queue.settle(settlements).await);
+    }
+
+    // A check holds only as long as the lease.
+    let elapsed = cluster.env.now().saturating_duration_since(started);
+    current.retain(|job| elapsed < job.lease);
+    match failure.filter(|_| current.is_empty()) {
+        None => Ok(current),
+        Some(DeadLetterError::Client(error)) => Err(error),
+        Some(error) => {
+            let message = format!("a replayed record waits, because its key may have a later record: {error}");
+            Err(Refusal::new(Reason::FailedPrecondition, message).into())
+        }
+    }
 }
 
 async fn open(

@@ -3,7 +3,11 @@
 //! `busbar why` needs the search because a group's state shows a record as done whether the record was acknowledged or
 //! given up. Only a dead letter tells the two apart.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use busbar_proto::Reason;
 
@@ -11,7 +15,9 @@ use super::report::{DeadLetterLocation, DeliveryState, GroupDelivery};
 use crate::{
     admin::Admin,
     cluster::Cluster,
-    patterns::dead_letters::{DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters},
+    patterns::dead_letters::{
+        DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterRecord, DeadLetters, is_finished_since,
+    },
 };
 
 /// Only about this many of a topic's newest dead letters are read, and only for this long.
@@ -22,7 +28,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Search {
     topic: String,
-    by_group: BTreeMap<String, (DeadLetterLocation, DeadLetterMetadata)>,
+    by_group: BTreeMap<String, (DeadLetterLocation, DeadLetterRecord)>,
+    /// The groups that have finished the record after a reset, although they have a dead letter.
+    finished: BTreeSet<String>,
     /// Why a dead letter may have been missed.
     incomplete: Option<String>,
 }
@@ -61,15 +69,23 @@ impl Search {
         let mut letters = DeadLetters::new(cluster.clone(), topic.to_owned()).read(newest).await?;
         while let Some(letter) = letters.next().await? {
             let metadata = letter.metadata();
-            let is_newest =
-                || self.by_group.get(&metadata.group).is_none_or(|(_, known)| known.last_ms <= metadata.last_ms);
+            let is_newest = || {
+                self.by_group.get(&metadata.group).is_none_or(|(_, known)| known.metadata().last_ms <= metadata.last_ms)
+            };
             if is_wanted(metadata) && is_newest() {
                 let partition = letter.partition();
                 let offset = letter.offset();
                 let replayed = letter.was_replayed();
                 let discarded = letter.was_discarded();
                 let location = DeadLetterLocation { topic: topic.to_owned(), partition, offset, replayed, discarded };
-                self.by_group.insert(metadata.group.clone(), (location, metadata.clone()));
+                self.by_group.insert(metadata.group.clone(), (location, letter.clone()));
+            }
+        }
+
+        for (group, (location, letter)) in &self.by_group {
+            // The state of a replay is found elsewhere.
+            if !location.replayed && is_finished_since(cluster, letter).await? {
+                self.finished.insert(group.clone());
             }
         }
         Ok(letters.unread())
@@ -78,13 +94,19 @@ impl Search {
     /// Adds the result to the state of a record that the group has finished. `named` is the group's dead-letter topic,
     /// if that is known, and empty if it has none.
     pub(super) fn apply(&self, delivery: &mut GroupDelivery, named: Option<&str>) {
-        let Some((location, metadata)) = self.by_group.get(&delivery.group) else {
+        let Some((location, letter)) = self.by_group.get(&delivery.group) else {
             if let Some(doubt) = self.doubt(delivery, named) {
                 delivery.unknown.push(doubt);
             }
             return;
         };
 
+        if self.finished.contains(&delivery.group) {
+            delivery.detail = format!("it was finished after a reset; its dead letter {location} is from before that");
+            return;
+        }
+
+        let metadata = letter.metadata();
         delivery.state = DeliveryState::DeadLetter;
         delivery.detail = format!("stored at {location}{}", if location.replayed { ", and replayed" } else { "" });
         if location.discarded {

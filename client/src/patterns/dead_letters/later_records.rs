@@ -10,11 +10,12 @@ use std::{
 use busbar_proto::{Reason, TopicId, TopicName, v1};
 
 use super::{
-    DeadLetterError,
+    DeadLetterError, DeadLetterFilter, DeadLetters,
     candidate::{Candidate, Position, key_hash},
+    journal::History,
     originals::{is_denied, is_forbidden},
     reader::Scan,
-    record::REPLAYED_HEADER,
+    record::{REPLAYED_HEADER, parse_location},
     survey::Omission,
     target::Target,
 };
@@ -34,6 +35,8 @@ struct Last {
     offset: u64,
     /// The highest timestamp among the records that are no replays. That of a replay is the time of the replay.
     published_ms: Option<i64>,
+    /// The dead letter of the last replay.
+    replayed: Option<Position>,
 }
 
 /// What one partition holds of the candidates' keys and original records.
@@ -43,12 +46,15 @@ struct Held {
     originals: BTreeSet<u64>,
 }
 
-/// Reads each partition that a candidate concerns once, from the oldest original on.
+/// Reads each partition that a candidate concerns once, from the oldest original on. Notes in `checked_ends` up to which
+/// offset each candidate's origin was read.
 pub(super) async fn find(
-    cluster: &Arc<Cluster>,
+    dead: &DeadLetters,
     target: &Target,
     candidates: &[Candidate],
+    checked_ends: &mut BTreeMap<Position, u64>,
 ) -> Result<Vec<(Position, Omission)>, DeadLetterError> {
+    let cluster = &dead.cluster;
     // The flag says that the topic is the candidates' origin.
     let mut by_topic: BTreeMap<(&str, bool), Vec<&Candidate>> = BTreeMap::new();
     for candidate in candidates.iter().filter(|candidate| candidate.key.is_some()) {
@@ -79,14 +85,18 @@ pub(super) async fn find(
                 }
                 held => held?,
             };
+            let replayed = if is_origin { BTreeMap::new() } else { replayed_letters(dead, &held).await? };
             for &candidate in candidates {
                 let has_later = if has_original(candidate) {
                     held.has_replaced(candidate, span)
                 } else {
-                    held.has_newer(candidate)
+                    let other = candidate.key.and_then(|key| replayed.get(&key));
+                    held.has_newer(candidate) || other.is_some_and(|other| is_newer(other, candidate))
                 };
                 if has_later {
                     omitted.push((candidate.position, Omission::Superseded));
+                } else if has_original(candidate) {
+                    checked_ends.insert(candidate.position, span.to);
                 }
             }
         }
@@ -175,12 +185,41 @@ async fn read(
         if let Some(key) = record.key().map(|key| key_hash(key)).filter(|key| keys.contains(key)) {
             let last = held.last.entry(key).or_default();
             last.offset = offset;
-            if record.header(REPLAYED_HEADER).is_none() {
-                last.published_ms = last.published_ms.max(Some(record.timestamp_ms()));
+            match record.header(REPLAYED_HEADER) {
+                Some(location) => last.replayed = parse_location(location),
+                None => last.published_ms = last.published_ms.max(Some(record.timestamp_ms())),
             }
         }
     }
     Ok(held)
+}
+
+/// By key, the dead letter that was last replayed to a partition. Only it tells how old the replayed record is.
+async fn replayed_letters(dead: &DeadLetters, held: &Held) -> Result<BTreeMap<u128, Candidate>, DeadLetterError> {
+    let positions: Vec<Position> = held.last.values().filter_map(|last| last.replayed).collect();
+    let mut by_key = BTreeMap::new();
+    if positions.is_empty() {
+        return Ok(by_key);
+    }
+
+    let mut letters = dead.read_with(History::default(), DeadLetterFilter::all().among(positions)).await?;
+    while let Some(letter) = letters.next().await? {
+        let candidate = Candidate::of(&letter);
+        if let Some(key) = candidate.key
+            && held.last_of(&candidate).is_some_and(|last| last.replayed == Some(candidate.position))
+        {
+            by_key.insert(key, candidate);
+        }
+    }
+    Ok(by_key)
+}
+
+/// Whether the original of `one` was stored after that of `other`.
+fn is_newer(one: &Candidate, other: &Candidate) -> bool {
+    if (&one.topic, one.origin, one.partition) == (&other.topic, other.origin, other.partition) {
+        return one.offset > other.offset;
+    }
+    one.timestamp_ms > other.timestamp_ms
 }
 
 impl Held {

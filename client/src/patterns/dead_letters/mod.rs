@@ -11,6 +11,7 @@
 //! | `audience` | which dead letters can be replayed, and who gets them |
 //! | `survey`, `candidate` | which dead letters need no replay, because of what has happened since |
 //! | `rereads`, `later_records` | two such causes: a reset of the group; a later record of the key |
+//! | `outdated` | the receiver's check for a later record that has arrived since the replay |
 //! | `topic_finder` | the current name of a topic that is stored by its id |
 //! | `replayed` | finds the record that has replayed a dead letter to its group |
 //! | `discard` | marks dead letters that are not to be replayed |
@@ -27,6 +28,7 @@ mod error;
 mod journal;
 mod later_records;
 mod originals;
+mod outdated;
 mod reader;
 mod record;
 mod replay;
@@ -41,7 +43,6 @@ mod topic_finder;
 
 use std::sync::Arc;
 
-pub(crate) use self::replayed::find_replay;
 pub use self::{
     discard::DiscardReport,
     error::DeadLetterError,
@@ -50,6 +51,7 @@ pub use self::{
     report::ReplayReport,
     target::GroupReplay,
 };
+pub(crate) use self::{outdated::ReplayCheck, replayed::find_replay, rereads::is_finished_since};
 use crate::cluster::Cluster;
 
 /// A handle to a dead-letter topic, such as `orders.dlq`.

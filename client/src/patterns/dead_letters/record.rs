@@ -19,6 +19,9 @@ pub(super) const HEADER_PREFIX: &str = "busbar-dlq-";
 pub(super) const REPLAYED_HEADER: &str = "busbar-dlq-replayed";
 /// The header of a replayed record that holds the offset of its journal entry.
 pub(super) const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
+/// The header of a record in a replay topic with the offset of its compacted origin up to which the key has no later
+/// record.
+pub(super) const CHECKED_HEADER: &str = "busbar-dlq-checked";
 
 /// A record that a consumer group gave up, read from a dead-letter topic. It dereferences to a [`ConsumedRecord`] whose
 /// topic, partition and offset are those of the dead letter, not of the original.
@@ -34,6 +37,8 @@ pub struct DeadLetterRecord {
     metadata: DeadLetterMetadata,
     state: LetterState,
     origin: Origin,
+    /// The value for [`CHECKED_HEADER`], once a replay has looked for later records.
+    pub(super) checked_end: Option<u64>,
 }
 
 /// How a dead letter relates to the topic that [`DeadLetterMetadata::topic`] names.
@@ -150,7 +155,7 @@ impl DeadLetterRecord {
     pub(super) fn new(record: ConsumedRecord, state: LetterState) -> Option<Self> {
         let mut metadata = DeadLetterMetadata::of(|name| record.header(name))?;
         metadata.topic_id = newest_header(&record, TOPIC_ID_HEADER);
-        Some(Self { record, metadata, state, origin: Origin::Named })
+        Some(Self { record, metadata, state, origin: Origin::Named, checked_end: None })
     }
 
     /// Notes what has become of the topic with [`DeadLetterMetadata::topic_id`].
@@ -236,6 +241,9 @@ impl DeadLetterRecord {
         let DeadLetterMetadata { topic, offset, timestamp_ms, .. } = &self.metadata;
         if ReplayTopic::of(to).is_some_and(|replays| replays.origin == topic) {
             record = record.header(ORIGINAL_HEADER, original_position(*offset, *timestamp_ms));
+            if let Some(end) = self.checked_end {
+                record = record.header(CHECKED_HEADER, end.to_string());
+            }
         }
         record.header(REPLAYED_HEADER, self.location())
     }

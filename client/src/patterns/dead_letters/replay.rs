@@ -16,7 +16,7 @@ use std::{
 
 use busbar_delivery::ranges::Ranges;
 use busbar_proto::{
-    Offset, Reason, Refusal,
+    Offset, Reason, Refusal, TopicId,
     derived::{DerivedTopic, ReplayProducer, ReplayTopic},
     ops::TopicRole,
 };
@@ -39,7 +39,7 @@ use super::{
 };
 use crate::{
     TopicLineage,
-    admin::Cleanup,
+    admin::{Admin, Cleanup},
     data_loss::LossWarning,
     error::ClientError,
     patterns::{
@@ -319,9 +319,10 @@ impl<'a> Replay<'a> {
         }
 
         let interrupted = Interrupted { entry, counts: &counts };
-        let missing =
+        let mut missing =
             interrupted.missing(&producer, letters).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
-        let obsolete = Box::pin(Survey::obsolete_among(self.dead, &Target::Topic(batch.to.clone()), &missing)).await?;
+        let obsolete =
+            Box::pin(Survey::obsolete_among(self.dead, &Target::Topic(batch.to.clone()), &mut missing)).await?;
         let fits = |letter: &DeadLetterRecord| {
             let is_wanted = may_publish && !batch.is_corrected && !obsolete.contains(&letter.position());
             is_wanted && producer.fits(&self.longest_record(letter, &batch.to))
@@ -367,7 +368,7 @@ impl<'a> Replay<'a> {
         let mut waiting_for = String::new();
         let mut survey = Survey::new(self.dead, target, self.history.clone(), letters.selection());
 
-        while let Some(letter) = letters.next().await? {
+        while let Some(mut letter) = letters.next().await? {
             if let Some(omission) = survey.omission(&letter).await? {
                 omission.count_in(&mut self.report);
                 if omission == Omission::Repeated && letter.is_pending() {
@@ -379,6 +380,7 @@ impl<'a> Replay<'a> {
                 continue;
             };
 
+            letter.checked_end = survey.checked_end(&letter);
             let record = self.longest_record(&letter, &destination);
             let producer = self.producer(&destination).await?;
             // Another topic may have taken the origin's name since the dead letter was read.
@@ -560,8 +562,29 @@ impl<'a> Replay<'a> {
             }
             // The brokers then say which right is missing.
             Whereabouts::Hidden => self.open_producer(&batch.to).await.map(Some),
-            Whereabouts::Deleted { .. } => Ok(None),
+            Whereabouts::Deleted { .. } => self.refuse_if_in_trash(&batch.to, id).await.map(|()| None),
         }
+    }
+
+    /// An undelete would bring back the records that an entry has stored, so the entry must stay open until then.
+    async fn refuse_if_in_trash(&self, to: &str, id: TopicId) -> Result<(), ClientError> {
+        let deleted = match Admin::new(self.dead.cluster.clone()).restores().list_deleted().await {
+            // Only administrators and the user who has deleted a topic see it.
+            Err(error) if !error.is_retryable() => return Ok(()),
+            deleted => deleted?,
+        };
+
+        let id = id.to_string();
+        for topic in deleted.iter().filter(|topic| topic.in_trash) {
+            if topic.id == id || topic.owned_topics.iter().any(|owned| owned == to) {
+                let message = format!(
+                    "an interrupted replay to {to:?} is unfinished, and {:?} is in the trash: undelete or purge it first",
+                    topic.name
+                );
+                return Err(Refusal::new(Reason::FailedPrecondition, message).into());
+            }
+        }
+        Ok(())
     }
 
     async fn producer_if_exists(&self, to: &str) -> Result<Option<ResumableProducer>, ClientError> {

@@ -23,6 +23,7 @@ use super::{
     audience::is_about_group,
     candidate::{Candidate, Position},
     originals::is_denied,
+    record::DeadLetterRecord,
     survey::Omission,
 };
 use crate::{cluster::Cluster, error::ClientError, patterns::scan::bounds};
@@ -86,6 +87,14 @@ pub(super) async fn find(cluster: &Arc<Cluster>, candidates: &[&Candidate]) -> R
         }
     }
     Ok(rereads)
+}
+
+/// Whether the group has finished the record after a reset. `letter` must be its newest dead letter of that record.
+pub(crate) async fn is_finished_since(cluster: &Arc<Cluster>, letter: &DeadLetterRecord) -> Result<bool, ClientError> {
+    let Some(claim) = letter.claim().filter(|_| letter.origin().id().is_some()) else { return Ok(false) };
+    let candidate = Candidate::of(letter);
+    let rereads = find(cluster, &[&candidate]).await?;
+    Ok(rereads.iter().any(|reread| reread.omission(claim) == Some(Omission::Finished)))
 }
 
 fn record_of(candidate: &Candidate) -> prepare_replay_request::Record {

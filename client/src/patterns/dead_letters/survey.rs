@@ -60,6 +60,8 @@ struct Letters {
 #[derive(Default)]
 struct Page {
     omitted: BTreeMap<Position, Omission>,
+    /// Up to which offset a compacted origin has no later record of a dead letter's key.
+    checked_ends: BTreeMap<Position, u64>,
     /// By [`record_of`].
     records: BTreeMap<u128, Letters>,
 }
@@ -103,6 +105,11 @@ impl<'a> Survey<'a> {
         Ok(self.page.omitted.get(&letter.position()).copied())
     }
 
+    /// Up to which offset the origin has no later record of the key. Call it after [`Self::omission`].
+    pub(super) fn checked_end(&self, letter: &DeadLetterRecord) -> Option<u64> {
+        self.page.checked_ends.get(&letter.position()).copied()
+    }
+
     /// Notes that a dead letter is published. Returns the other pending dead letters that then need no replay.
     pub(super) fn note_published(&mut self, letter: &DeadLetterRecord) -> Vec<Position> {
         let Some((record, letters)) = self.letters_of(letter).filter(|(_, letters)| letters.count > 1) else {
@@ -118,10 +125,11 @@ impl<'a> Survey<'a> {
     }
 
     /// The dead letters of an interrupted replay that have become obsolete since. Its repeats are decided already.
+    /// The others get their [`Self::checked_end`].
     pub(super) async fn obsolete_among(
         dead: &'a DeadLetters,
         target: &'a Target,
-        letters: &[DeadLetterRecord],
+        letters: &mut [DeadLetterRecord],
     ) -> Result<BTreeSet<Position>, DeadLetterError> {
         if letters.is_empty() {
             return Ok(BTreeSet::new());
@@ -130,6 +138,9 @@ impl<'a> Survey<'a> {
         let survey = Self::new(dead, target, History::default(), DeadLetterFilter::pending());
         let candidates = Vec::from_iter(letters.iter().map(Candidate::of));
         let page = survey.examine(&candidates, BTreeMap::new()).await?;
+        for letter in letters {
+            letter.checked_end = page.checked_ends.get(&letter.position()).copied();
+        }
         Ok(page.omitted.into_keys().collect())
     }
 
@@ -219,8 +230,9 @@ impl<'a> Survey<'a> {
             omitted.extend(reread.omission(newest_claims[&reread.job]).map(|omission| (reread.position, omission)));
         }
         // A later record wins, because no option overrides it.
-        omitted.extend(later_records::find(cluster, self.target, candidates).await?);
-        Ok(Page { omitted, records })
+        let mut checked_ends = BTreeMap::new();
+        omitted.extend(later_records::find(self.dead, self.target, candidates, &mut checked_ends).await?);
+        Ok(Page { omitted, checked_ends, records })
     }
 
     fn was_republished(&self, letter: &DeadLetterRecord) -> bool {

@@ -5,8 +5,8 @@ use std::{pin::pin, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{
-    Cleanup, Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, DeadLetterRecord, DeliveryState, Job, Record,
-    ReplayReport, TopicId, TopicOptions, UpdateError, partition_of_key, v1,
+    Cleanup, Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, DeadLetterRecord, DeliveryState, Job,
+    PullOptions, Record, ReplayReport, TopicId, TopicOptions, UpdateError, partition_of_key, v1,
 };
 use busbar_tests::{
     cli::Busbar,
@@ -168,7 +168,24 @@ async fn an_interrupted_replay_resumes_after_a_rename_and_an_undelete() -> anyho
     admin.delete_topic("second").await?;
     admin.restores().undelete("second", Some("third")).await?;
 
-    client.dead_letters("third.dlq").republish(DeadLetterFilter::pending()).await?;
+    // Only the target is in the trash, and a replay meanwhile must not give up the interrupted one.
+    let dead = client.dead_letters("third.dlq");
+    create(&client, "copy", Cleanup::Delete, vec![]).await?;
+    let copy = || dead.replay(DeadLetterFilter::all(), Some("copy".to_owned()));
+    dead.republish(DeadLetterFilter::pending()).await?;
+    {
+        let mut replay = pin!(copy());
+        while topic::stored(&client, "copy").await? == 0 {
+            let ended = crash_after(1, replay.as_mut()).await;
+            ensure!(ended.is_none(), "too quick: {ended:?}");
+        }
+    }
+    admin.delete_topic("copy").await?;
+    let refused = dead.republish(DeadLetterFilter::pending()).await;
+    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("in the trash")), "{refused:?}");
+    admin.restores().undelete("copy", Some("kept")).await?;
+    dead.replay(DeadLetterFilter::pending(), Some("kept".to_owned())).await?;
+
     assert_eq!(topic::stored(&client, "third").await?, LETTERS);
     assert_eq!(topic::stored(&client, "first").await?, 0);
     cluster.finish().await
@@ -192,6 +209,12 @@ async fn after_a_reset_a_replay_neither_repeats_nor_drops_a_job() -> anyhow::Res
 
         reset(&client, name, name, 1).await?;
         work(&client, name, name, &[true, false]).await?;
+        for (offset, state) in
+            [(0, DeliveryState::DeadLetter), (1, DeliveryState::Done), (2, DeliveryState::DeadLetter)]
+        {
+            let why = client.admin().why(name, 0, offset).group(name).run().await?;
+            assert_eq!(why.groups[0].state, state, "{name}: {why:?}");
+        }
         reset(&client, name, name, 3).await?;
         assert_eq!(letters(&client, &dead, DeadLetterFilter::pending()).await?.len(), 4, "{name}");
         assert_eq!(counts(replay(&client, &dead, DeadLetterFilter::pending()).await?), (2, 1, 0, 1), "{name}");
@@ -263,6 +286,55 @@ async fn a_later_record_counts_behind_an_open_transaction_and_in_a_new_partition
     })
     .await?;
     assert_eq!(dead.plan_republish(DeadLetterFilter::pending()).await?.superseded, 2);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_replay_is_dropped_if_its_key_gets_a_later_record() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let prepare = async |group: &str, name: &str| {
+        create(&client, name, Cleanup::Compact, ["alice", "bob"].map(|key| Record::new(key).key(key)).to_vec()).await?;
+        work(&client, group, name, &[false; 2]).await?;
+        assert_eq!(replay(&client, &format!("{name}.dlq"), DeadLetterFilter::pending()).await?.replayed(), 2);
+        publish(&client, name, vec![Record::tombstone("alice")]).await
+    };
+
+    for (group, name) in [("search", "profiles"), ("jobs", "accounts")] {
+        prepare(group, name).await?;
+        let mut values = work(&client, group, name, &[true; 2]).await?;
+        values.sort();
+        assert_eq!(values, ["", "bob"], "{group}");
+    }
+
+    prepare("jobs", "pulled").await?;
+    let queue = client.queue("jobs");
+    let mut values = Vec::new();
+    while values.len() < 2 {
+        let mut options = PullOptions::default();
+        options.wait = LIMIT;
+        let leased = queue.pull(&["pulled"], options).await?;
+        values.push(String::from_utf8_lossy(leased.first().context("no record")?.record.value()).into_owned());
+    }
+    values.sort();
+    assert_eq!(values, ["", "bob"]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_to_another_topic_does_not_undo_that_of_a_newer_dead_letter() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    create(&client, "mirror", Cleanup::Compact, vec![]).await?;
+    let versions = ["old", "new", "newest"].map(|value| Record::new(value).key("ada"));
+    create(&client, "changes", Cleanup::Delete, versions.to_vec()).await?;
+    work(&client, "search", "changes", &[false; 3]).await?;
+
+    let dead = client.dead_letters("changes.dlq");
+    for (offset, counts) in [(1, (1, 0)), (0, (0, 1)), (2, (1, 0))] {
+        let report = dead.replay(DeadLetterFilter::pending().at_offset(offset), Some("mirror".to_owned())).await?;
+        assert_eq!((report.replayed(), report.superseded), counts, "{offset}");
+    }
     cluster.finish().await
 }
 
