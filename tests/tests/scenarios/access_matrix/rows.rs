@@ -256,7 +256,7 @@ fn security_and_policies() -> Vec<Row> {
         "Users/DeleteUser", "admin", DeleteUserRequest { name: "x".into() };
         "Users/ListUsers", "admin", ListUsersRequest {};
         "Restores/ListRestores", "", ListRestoresRequest {};
-        "Restores/ListRestores", "admin", ListRestoresRequest { deleted: true };
+        "Restores/ListRestores", "", ListRestoresRequest { deleted: true };
         "Restores/PurgeDeleted", "admin", PurgeDeletedRequest { topic: "x".into() };
         "Restores/Restore", "admin", RestoreRequest {};
         "Restores/TakeOverBucket", "admin", TakeOverBucketRequest {};

@@ -38,7 +38,7 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("rename_topic", "admin", r#"POST /v1/topics/new/rename {"new_name":"newer","dry_run":true}"#),
     ("trim_topic", "manage new", r#"POST /v1/topics/new/trim {"before":"end"}"#),
     ("delete_topic", "manage new", "DELETE /v1/topics/new"),
-    ("list_deleted_topics", "admin", "GET /v1/deleted-topics"),
+    ("list_deleted_topics", "", "GET /v1/deleted-topics"),
     ("undelete_topic", "admin", "POST /v1/deleted-topics/new/undelete {}"),
     ("delete_topic", "manage new", "DELETE /v1/topics/new"),
     ("purge_topic", "admin", "DELETE /v1/deleted-topics/new"),

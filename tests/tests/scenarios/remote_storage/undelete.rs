@@ -68,6 +68,7 @@ async fn the_deleter_gets_the_moment_of_the_deletion_back_and_a_later_owner_noth
     let deleted = owner.admin().restores().list_deleted().await?;
     assert!(deleted[0].in_trash, "{deleted:?}");
     assert_eq!(Vec::from_iter(deleted.iter().map(|it| (&*it.name, &*it.deleted_by))), [(TOPIC, "owner")]);
+    assert_eq!(other.admin().restores().list_deleted().await?.len(), 0, "it has deleted nothing");
     for (client, has_hint) in [(&admin, true), (&owner, true), (&other, false)] {
         let error = client.admin().describe_topic(TOPIC).await.err().context("the topic exists")?.to_string();
         assert_eq!(error.contains("busbar restore --deleted"), has_hint, "{error}");

@@ -141,10 +141,15 @@ impl RestoreHandler {
         self.authorizer.require(context, Access::Admin).await.map(|()| None)
     }
 
-    /// The deleted topics that the caller can undelete, by name.
+    /// The deleted topics that the caller can undelete, by name. A principal that has deleted nothing gets an empty list.
     pub async fn list_deleted(&self, context: &RequestContext) -> Result<ops::ListRestoresResponse, Refusal> {
-        let is_for_deleters = true;
-        let deleter = self.authorize(context, is_for_deleters).await?;
+        self.authorizer.admit(context).await?;
+        if !self.authorizer.allows(context, Access::Admin) {
+            // This node may not know of the caller's deletion or new rights yet.
+            self.authorizer.catch_up().await?;
+        }
+        let is_admin = self.authorizer.allows(context, Access::Admin);
+        let deleter = (!is_admin).then(|| context.caller.principal().to_owned());
         let catalog = self.node.catalog.read(Catalog::clone);
 
         let mut response = ops::ListRestoresResponse::default();

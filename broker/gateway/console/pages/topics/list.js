@@ -49,7 +49,7 @@ export function topicsPage({ query }, signal) {
   const topics = new Poll(signal, 3000, () => api.topics(signal));
   const flow = new Poll(signal, 2000, () => api.flow({}, signal));
   const table = createTable({ label: "Topics", key: ({ name }) => name, columns: COLUMNS });
-  // Most users may not see the trash, and each denial is audited. So it is loaded only on request.
+  // Most users have nothing in the trash, so it is polled only on request.
   /** @type {ReturnType<typeof trashCard> | undefined} */
   let trash;
   const showTrash = () => (trash = trashCard(signal, () => topics.refresh()));
