@@ -203,6 +203,8 @@ async fn a_killed_copy_doubles_nothing(node: &Node) -> anyhow::Result<()> {
     let copies = node.read("large2").await?;
     assert!(originals.iter().map(ConsumedRecord::value).eq(copies.iter().map(ConsumedRecord::value)));
     assert!(node.client.admin().describe_topic("large2.from.large").await.is_err());
+    let deleted = node.client.admin().restores().list_deleted().await?;
+    assert!(deleted.iter().all(|topic| topic.name != "large2.from.large"), "the journal is in the trash: {deleted:?}");
     Ok(())
 }
 

@@ -297,7 +297,8 @@ pub async fn run(topics: &Topics<'_>, options: &CopyOptions) -> anyhow::Result<C
     // The journal goes first. A run after a crash then finds an open target that retention has not changed. The
     // journal of an incomplete copy stays, because nothing else tells a later run of the loss.
     if plan.is_some() && !options.keep_open && removed == 0 {
-        target_admin.purge_topic(topics.journal()).await.context("the records are copied, but the journal remains")?;
+        let purged = settings::purge_with_backup(&target_admin, &topics.journal()).await;
+        purged.context("the records are copied, but the journal remains")?;
     }
     if is_open && !options.keep_open {
         let applied = settings.apply(&target_admin, to, comparison.partition_bytes_max, reporter).await;
@@ -369,7 +370,8 @@ fn check_pair(
     ensure!(target.key_index || !needs_key_index, "{} exists without a key index: choose another name", target.name);
     ensure!(
         source.partitions.len() == target.partitions.len(),
-        "{} exists with {}, and {} has {}: choose another name",
+        "{} exists with {}, and {} has {}: a copy keeps each record's partition, so copy to a new name, and then add \
+         partitions with `busbar topic set --partitions`",
         target.name,
         count(target.partitions.len() as u64, "partition"),
         source.name,

@@ -133,6 +133,15 @@ impl Settings {
     }
 }
 
+/// Purges a topic that only served the copy. With a backup, it would still be listed among the deleted topics.
+pub(super) async fn purge_with_backup(admin: &Admin, name: &str) -> Result<(), busbar_client::ClientError> {
+    let configs = BTreeMap::from([(BACKUP.to_owned(), Some(false.to_string()))]);
+    let changes = TopicChanges { configs, ..TopicChanges::default() };
+    // A refusal must not fail the copy: the backup then expires like that of any deleted topic.
+    let _ = admin.allow_data_loss(true).alter_topic(name, changes).await;
+    admin.purge_topic(name).await
+}
+
 /// Notes on a target that it lacks older records. Its offsets begin at 0, so they don't show that as the source's do.
 pub(super) async fn mark_truncated(
     admin: &Admin,
