@@ -72,6 +72,8 @@ async fn patterns_read_on_and_the_guard_names_the_other_groups() -> anyhow::Resu
     busbar.text(&["topic", "rename", "shop.a", "shop.b"]).await?;
     let error = client.producer("shop.a").build().await.err().context("the old name works")?;
     ensure!(error.to_string().contains("renamed to 'shop.b'"), "the new name is missing: {error}");
+    let published = busbar.run(&["pub", "shop.a", "late"]).await?;
+    ensure!(published.stderr.contains("renamed to 'shop.b'"), "the new name is missing: {published:?}");
 
     // Until it has noticed the rename, the group would deliver records under the old name.
     let has_new_name = || async { (group.assignment() == [("shop.b".to_owned(), 0)]).then_some(()).context("not yet") };

@@ -95,11 +95,27 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let sending = publisher.run(OutageWatch::new(&client, &args.topic, args.timeout), &mut positions, &mut signals);
     let (sent, written) = batching::run_to_end(sending.boxed_local()).await;
 
+    let is_topic_gone = tally.borrow().is_topic_deleted;
     let code = finish(tally.into_inner(), sent, started, &input.name, args.output.format)?;
+    if is_topic_gone {
+        explain_gone(&client.admin(), args.topic.as_str()).await;
+    }
     if code == ExitCode::SUCCESS {
         positions.finish(written)?;
     }
     Ok(code)
+}
+
+/// Prints what has become of a topic, such as its new name. A producer knows only that the topic is gone.
+async fn explain_gone(admin: &busbar_client::Admin, topic: &str) {
+    /// The run has failed already, and a note is not worth a longer wait.
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
+    if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, admin.describe_topic(topic)).await
+        && error.reason() == Some(busbar_proto::Reason::UnknownTopic)
+    {
+        output::diagnose(format_args!("note: {error}"));
+    }
 }
 
 /// Prints the summary, and how to resume if lines were not published. `sent` has the reason if the run stopped early.
