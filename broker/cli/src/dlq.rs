@@ -288,10 +288,12 @@ fn list_text(all: &Topics) -> String {
                 group.discarded.to_string(),
             ]);
         }
-        for (count, what) in [(topic.others, "are not dead letters"), (topic.unread, "are older and were not counted")]
-        {
+        for (count, one, many) in [
+            (topic.others, "record is not a dead letter", "records are not dead letters"),
+            (topic.unread, "record is older and was not counted", "records are older and were not counted"),
+        ] {
             if count > 0 {
-                notes.push_str(&format!("\n{}: {count} records {what}", topic.topic));
+                notes.push_str(&format!("\n{}: {count} {}", topic.topic, if count == 1 { one } else { many }));
             }
         }
     }
@@ -457,15 +459,15 @@ fn replayed_text(done: &Replay) -> String {
         text.push_str(&format!("{} {letters} to {target}", if place == 0 { ":" } else { "," }));
     }
 
-    for (count, what) in [
-        (done.taken_up, "of them were resumed from an interrupted replay"),
-        (done.compacted, "of them are for compacted topics"),
-        (done.left_out + done.homeless + done.unverified + done.denied + done.refused, "left out"),
-        (done.repeated + done.superseded + done.finished + done.due_again, "need no replay"),
-        (done.others, "records are not dead letters"),
+    for (count, one, many) in [
+        (done.taken_up, "of them was resumed from an interrupted replay", "of them were resumed from an interrupted replay"),
+        (done.compacted, "of them is for a compacted topic", "of them are for compacted topics"),
+        (done.left_out + done.homeless + done.unverified + done.denied + done.refused, "left out", "left out"),
+        (done.repeated + done.superseded + done.finished + done.due_again, "needs no replay", "need no replay"),
+        (done.others, "record is not a dead letter", "records are not dead letters"),
     ] {
         if count > 0 {
-            text.push_str(&format!("\n{count} {what}"));
+            text.push_str(&format!("\n{count} {}", if count == 1 { one } else { many }));
         }
     }
     text
@@ -489,7 +491,7 @@ mod tests {
             "3 letters would be replayed: 2 to t, 1 to u"
         );
         let text = done(vec![target("t", 2)], 1, 3, false);
-        assert!(text.contains("\n1 of them were resumed from"), "{text}");
+        assert!(text.contains("\n1 of them was resumed from"), "{text}");
         assert!(text.contains("\n3 left out"), "{text}");
     }
 

@@ -87,7 +87,7 @@ async fn a_replay_takes_the_right_to_publish_and_a_denied_reader_works_on() -> a
     ensure!(operator.fails("dlq replay orders.dlq").await?.contains("2 have no matching original"));
     let owner = admin.create(&cluster, "owner", "--subscribe orders --publish orders --group billing").await?;
     let failure = owner.fails("dlq replay orders.dlq").await?;
-    ensure!(failure.contains("1 have no matching"), "{failure}");
+    ensure!(failure.contains("1 has no matching"), "{failure}");
     ensure!(failure.contains("`--trust`"), "{failure}");
     ensure!(operator.ok("dlq replay orders.dlq --trust orders").await?.contains("1 letter replayed"));
 

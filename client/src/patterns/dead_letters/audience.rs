@@ -20,7 +20,7 @@ use busbar_proto::{
 use bytes::Bytes;
 
 use super::{
-    DeadLetterError, DeadLetterMetadata, DeadLetterRecord, ReplayReport,
+    DeadLetterError, DeadLetterRecord, ReplayReport,
     originals::{Original, Originals},
     rights::Rights,
     target::Target,
@@ -49,8 +49,8 @@ pub(super) struct Audience {
     exists: BTreeMap<String, bool>,
     /// The coordinator's response for each replay topic.
     prepared: BTreeMap<String, Result<PrepareReplayResponse, Refusal>>,
-    /// For each topic whose readers all get records: the group that gave them all up, or `None` if several did.
-    failed_in: BTreeMap<String, Option<String>>,
+    /// For each topic whose readers all get records: the groups that gave them all up.
+    failed_in: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Audience {
@@ -202,11 +202,11 @@ impl Audience {
         self.prepared.get(topic)?.as_ref().ok().map(|response| response.partitions)
     }
 
-    /// Notes that a dead letter is published to `topic`.
-    pub(super) fn note(&mut self, topic: &str, letter: &DeadLetterMetadata) {
+    /// Notes that a record, which these `groups` have given up, is published to `topic`.
+    pub(super) fn note(&mut self, topic: &str, groups: &BTreeSet<String>) {
         if ReplayTopic::of(topic).is_none() {
-            let only_group = self.failed_in.entry(topic.to_owned()).or_insert_with(|| Some(letter.group.clone()));
-            only_group.take_if(|group| *group != letter.group);
+            let common = self.failed_in.entry(topic.to_owned()).or_insert_with(|| groups.clone());
+            common.retain(|group| groups.contains(group));
         }
     }
 
@@ -238,9 +238,9 @@ impl Audience {
         }
 
         let groups = listing.unwrap_or_default().groups;
-        for (topic, only_group) in &self.failed_in {
+        for (topic, failed_groups) in &self.failed_in {
             let readers = groups.iter().filter(|summary| summary.topics.contains(topic));
-            let others = readers.filter(|summary| only_group.as_ref() != Some(&summary.group));
+            let others = readers.filter(|summary| !failed_groups.contains(&summary.group));
             let others: BTreeSet<String> = others.map(|summary| summary.group.clone()).collect();
             if others.is_empty() {
                 continue;

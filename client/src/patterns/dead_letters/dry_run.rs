@@ -73,7 +73,7 @@ fn plan(
             }
             let Some(topic) = audience.admit(&target, &letter, &mut report).await? else { continue };
             survey.note_published(&letter);
-            audience.note(&topic, letter.metadata());
+            audience.note(&topic, &survey.failed_groups(&letter));
             *report.to.entry(topic).or_default() += 1;
         }
         report.others = letters.non_dead_letters();

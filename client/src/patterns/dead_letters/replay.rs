@@ -412,7 +412,7 @@ impl<'a> Replay<'a> {
             let is_ahead = letter.is_pending() && !target.reaches_all_groups();
             let repeats = if is_ahead { &mut self.repeats_ahead } else { &mut self.repeats_behind };
             repeats.extend(survey.note_published(&letter));
-            self.audience.note(&destination, letter.metadata());
+            self.audience.note(&destination, &survey.failed_groups(&letter));
             waiting_for = destination;
             waiting.push(letter);
         }

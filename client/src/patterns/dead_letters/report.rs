@@ -75,35 +75,42 @@ impl ReplayReport {
     pub fn omissions(&self, option_prefix: &str) -> Vec<String> {
         let [to, trust, republish, all] =
             ["to", "trust", "republish", "all"].map(|name| format!("`{option_prefix}{name}`"));
-        let denied = "need the right to publish to or manage their topic, and to read a compacted one: ask an \
-                      administrator";
-        let superseded = "would undo a later record of their key in a compacted topic: discard them";
-        let finished = format!(
-            "are for records that the group has finished since, after a reset: discard them, or repeat them with {all}"
-        );
-        let unfit = "can't be replayed as they are: raise the topic's batch limit if they are too large, or discard \
-                     them if they lack their value or a required key";
-        let unverified = format!(
-            "have no matching original record: if you trust them, name their topic with {trust}, or with {to} to \
-             publish them for all its groups"
-        );
-        let mut kinds = vec![
-            (self.left_out, unfit.to_owned()),
-            (self.homeless, format!("came from deleted topics: name another topic with {to}, or discard them")),
-            (self.unverified, unverified),
-            (self.denied, denied.to_owned()),
-            (self.repeated, "are for records that another dead letter has replayed, and count as replayed".to_owned()),
-            (self.superseded, superseded.to_owned()),
-            (self.finished, finished),
-            (self.due_again, "are for records that the group gets again anyway, after a reset".to_owned()),
-        ];
-        for (cause, letters) in &self.refused {
-            let advice = format!("to publish them for all groups of their topic, use {republish}");
-            kinds.push((*letters, format!("can't be replayed to their group ({cause}): {advice}")));
-        }
+        // `THEM` stands for the pronoun that fits the number.
+        let mut sentences = Vec::new();
+        let mut add = |letters: u64, one: &str, many: &str, rest: &str| match letters {
+            0 => {}
+            1 => sentences.push(format!("1 {one}{}", rest.replace("THEM", "it"))),
+            _ => sentences.push(format!("{letters} {many}{}", rest.replace("THEM", "them"))),
+        };
 
-        kinds.retain(|(letters, _)| *letters > 0);
-        kinds.into_iter().map(|(letters, text)| format!("{letters} {text}")).collect()
+        let rest = ": raise the topic's batch limit for one that is too large, and discard one that lacks its value \
+                    or a required key";
+        add(self.left_out, "can't be replayed as it is", "can't be replayed as they are", rest);
+        let rest = format!(": name another topic with {to}, or discard THEM");
+        add(self.homeless, "came from a deleted topic", "came from deleted topics", &rest);
+        let rest = format!(
+            " no matching original record: if you trust THEM, name the topic with {trust}, or with {to} to publish \
+             THEM for all its groups"
+        );
+        add(self.unverified, "has", "have", &rest);
+        let rest = " the right to publish to or manage the topic, and to read a compacted one: ask an administrator";
+        add(self.denied, "needs", "need", rest);
+        add(
+            self.repeated,
+            "is for a record that another dead letter has replayed, and counts",
+            "are for records that another dead letter has replayed, and count",
+            " as replayed",
+        );
+        let rest = " key in a compacted topic: discard THEM";
+        add(self.superseded, "would undo a later record of its", "would undo a later record of their", rest);
+        let rest = format!(" that the group has finished since, after a reset: discard THEM, or repeat THEM with {all}");
+        add(self.finished, "is for a record", "are for records", &rest);
+        add(self.due_again, "is for a record", "are for records", " that the group gets again anyway, after a reset");
+        for (cause, letters) in &self.refused {
+            let [one, many] = ["its", "their"].map(|whose| format!("can't be replayed to {whose} group ({cause})"));
+            add(*letters, &one, &many, &format!(": to publish THEM for all groups of the topic, use {republish}"));
+        }
+        sentences
     }
 }
 
@@ -121,7 +128,9 @@ mod tests {
             (ReplayReport { denied: 1, ..one.clone() }, false, "administrator"),
             (ReplayReport { refused: [("why".to_owned(), 1)].into(), ..one.clone() }, false, "`--republish`"),
             (ReplayReport { superseded: 1, ..ReplayReport::default() }, true, "discard"),
-            (ReplayReport { finished: 1, ..ReplayReport::default() }, true, "`--all`"),
+            (ReplayReport { finished: 1, ..ReplayReport::default() }, true, "repeat it with `--all`"),
+            (ReplayReport { due_again: 1, ..ReplayReport::default() }, true, "1 is for a record that"),
+            (ReplayReport { due_again: 2, ..ReplayReport::default() }, true, "2 are for records that"),
             (ReplayReport { homeless: 1, ..one }, true, "`--to`"),
             (ReplayReport { homeless: 1, ..ReplayReport::default() }, false, "`--to`"),
         ] {

@@ -52,6 +52,8 @@ struct Letters {
     count: usize,
     /// Those that are pending, each with its [`job_of`].
     pending: Vec<(Position, u128)>,
+    /// The groups of those that are pending.
+    groups: BTreeSet<String>,
     /// Whether one of them was published to the record's topic, where every group gets it.
     was_republished: bool,
 }
@@ -108,6 +110,14 @@ impl<'a> Survey<'a> {
     /// Up to which offset the origin has no later record of the key. Call it after [`Self::omission`].
     pub(super) fn checked_end(&self, letter: &DeadLetterRecord) -> Option<u64> {
         self.page.checked_ends.get(&letter.position()).copied()
+    }
+
+    /// The group of this dead letter, and those with a pending one for the same record. Call it after
+    /// [`Self::omission`].
+    pub(super) fn failed_groups(&self, letter: &DeadLetterRecord) -> BTreeSet<String> {
+        let mut groups = self.letters_of(letter).map(|(_, letters)| letters.groups.clone()).unwrap_or_default();
+        groups.insert(letter.metadata().group.clone());
+        groups
     }
 
     /// Notes that a dead letter is published. Returns the other pending dead letters that then need no replay.
@@ -220,6 +230,7 @@ impl<'a> Survey<'a> {
                 if let Some(letters) = record_of(&letter).and_then(|record| records.get_mut(&record)) {
                     letters.count += 1;
                     letters.pending.extend(letter.is_pending().then(|| (letter.position(), job)));
+                    letters.groups.extend(letter.is_pending().then(|| letter.metadata().group.clone()));
                     letters.was_republished |= self.was_republished(&letter);
                 }
             }

@@ -181,7 +181,11 @@ pub(super) async fn a_replay_to_the_topic_names_the_other_groups(client: &Client
     next(&mut shipping).await?.ack()?;
     let mut billing = client.group(name).topics([name]).build().await?;
     next(&mut billing).await?.reject("malformed")?;
-    dead_letters(client, name, 1).await?;
+    // This group's dead letter is a repeat, and the group is no bystander.
+    let auditors = format!("{name}-audit");
+    let mut audit = client.group(&auditors).topics([name]).build().await?;
+    next(&mut audit).await?.reject("malformed")?;
+    dead_letters(client, name, 2).await?;
 
     let dead = client.dead_letters(format!("{name}.dlq"));
     let planned = dead.plan_republish(DeadLetterFilter::pending()).await?;
@@ -198,7 +202,7 @@ pub(super) async fn a_replay_to_the_topic_names_the_other_groups(client: &Client
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("`republish`")), "{refused:?}");
     let result = dead.replay(DeadLetterFilter::all(), None).await;
     let Err(DeadLetterError::Incomplete(report)) = result else { anyhow::bail!("{result:?}") };
-    ensure!((report.replayed(), report.refused.len()) == (1, 1), "{report:?}");
+    ensure!((report.replayed(), report.refused.len()) == (2, 1), "{report:?}");
     Ok(())
 }
 
