@@ -460,7 +460,11 @@ fn replayed_text(done: &Replay) -> String {
     }
 
     for (count, one, many) in [
-        (done.taken_up, "of them was resumed from an interrupted replay", "of them were resumed from an interrupted replay"),
+        (
+            done.taken_up,
+            "of them was resumed from an interrupted replay",
+            "of them were resumed from an interrupted replay",
+        ),
         (done.compacted, "of them is for a compacted topic", "of them are for compacted topics"),
         (done.left_out + done.homeless + done.unverified + done.denied + done.refused, "left out", "left out"),
         (done.repeated + done.superseded + done.finished + done.due_again, "needs no replay", "need no replay"),

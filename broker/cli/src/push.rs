@@ -56,7 +56,7 @@ pub(crate) struct Args {
     /// wait; 0 means never
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u32).range(..=1_000_000))]
     max_refusals: u32,
-    /// The dead-letter topic [default: TOPIC.dlq, created if missing]
+    /// An existing topic for dead letters [default: TOPIC.dlq, created if missing]
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<TopicName>,
     /// Serve /livez, /readyz and /metrics here, such as 127.0.0.1:7480

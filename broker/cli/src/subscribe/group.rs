@@ -61,7 +61,7 @@ pub(super) struct GroupArgs {
     /// --max-deliveries]
     #[arg(long, value_name = "DURATION", requires = "group", value_parser = units::duration)]
     outage_grace: Option<Duration>,
-    /// The dead-letter topic [default: TOPIC.dlq, created if missing and needed]
+    /// An existing topic for dead letters [default: TOPIC.dlq, created if missing and needed]
     #[arg(long, value_name = "TOPIC", requires = "group")]
     dead_letter: Option<TopicName>,
     /// Run this shell command for each record instead of printing it, with the value on stdin and the rest in BUSBAR_*

@@ -12,7 +12,7 @@ use crate::{output::list, selection::Kind};
 pub(super) struct DeleteArgs {
     #[command(flatten)]
     targets: TargetArgs,
-    /// Skip the trash, and free the space at once; only a backup can bring the topic back
+    /// Skip the trash, and remove the topic's files now; only a backup can bring the topic back
     #[arg(long)]
     purge: bool,
     #[command(flatten)]

@@ -314,7 +314,7 @@ async fn change_topic_configs(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct PurgeOption {
-    /// Skip the trash, and free the space at once. Only a backup can bring the topic back.
+    /// Skip the trash, and remove the topic's files now. Only a backup can bring the topic back.
     purge: Option<bool>,
 }
 

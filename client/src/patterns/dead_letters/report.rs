@@ -103,7 +103,8 @@ impl ReplayReport {
         );
         let rest = " key in a compacted topic: discard THEM";
         add(self.superseded, "would undo a later record of its", "would undo a later record of their", rest);
-        let rest = format!(" that the group has finished since, after a reset: discard THEM, or repeat THEM with {all}");
+        let rest =
+            format!(" that the group has finished since, after a reset: discard THEM, or repeat THEM with {all}");
         add(self.finished, "is for a record", "are for records", &rest);
         add(self.due_again, "is for a record", "are for records", " that the group gets again anyway, after a reset");
         for (cause, letters) in &self.refused {
