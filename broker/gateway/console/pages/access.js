@@ -33,7 +33,8 @@ function oldTokenView({ old_token: token }) {
     : "no use is known";
   const others = token.clients.length > 1 ? ` and ${plural(token.clients.length - 1, "other client")}` : "";
   const since = token.uses_known_since_ms;
-  const gap = typeof since === "number" ? ` (nodes remember uses since ${dateTime(since)})` : "; a node has not reported";
+  const gap =
+    typeof since === "number" ? ` (nodes remember uses since ${dateTime(since)})` : "; a node has not reported";
   return [badge("warning", `until ${dateTime(token.expires_at_ms)}`), " ", muted(use + others + gap)];
 }
 

@@ -64,7 +64,9 @@ function findOrigins(flow) {
   const links = [
     ...flow.groups.map(({ topic, dead_letter_topic: target }) => link(topic, target, "dead letters")),
     ...flow.topics.flatMap(({ name, owners = [] }) =>
-      owners.flatMap(({ topic, role }) => (topic && role === "dead_letters" ? [link(topic, name, "dead letters")] : [])),
+      owners.flatMap(({ topic, role }) =>
+        topic && role === "dead_letters" ? [link(topic, name, "dead letters")] : [],
+      ),
     ),
     ...flow.producers.flatMap(({ topic, policies }) =>
       policies.flatMap(({ targets, sections }) => targets.map((target) => link(topic, target, targetRole(sections)))),

@@ -195,7 +195,10 @@ export function openChangeTopic(topic, onChanged) {
 export function openDeleteTopic({ name, partitions }, groups) {
   const values = { name: "" };
   const body = () => [
-    h("p", `This deletes all records in its ${plural(partitions, "partition")}. Its producers and consumers will fail.`),
+    h(
+      "p",
+      `This deletes all records in its ${plural(partitions, "partition")}. Its producers and consumers will fail.`,
+    ),
     groups()
       .map(({ group, lag, delayed }) => ({ group, unfinished: Number(lag) + Number(delayed ?? 0) }))
       .filter(({ unfinished }) => unfinished > 0)
