@@ -41,6 +41,12 @@ async fn every_page_does_its_job() -> anyhow::Result<()> {
 
 #[tokio::test]
 #[ignore = "needs Chromium and Node.js"]
+async fn a_topic_is_created_renamed_deleted_and_undeleted() -> anyhow::Result<()> {
+    run("topics.test.js", LIMIT).await
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium and Node.js"]
 async fn a_dead_letter_is_replayed_to_its_group() -> anyhow::Result<()> {
     run("replay.test.js", LIMIT).await
 }
