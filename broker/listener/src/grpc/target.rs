@@ -22,7 +22,7 @@ use tonic::service::Routes;
 use crate::authenticate;
 
 /// The calls that a node handles below the floor of feature levels: those of the status, and of a dead node's removal.
-const AT_ANY_LEVEL: [&str; 13] = [
+const AT_ANY_LEVEL: [&str; 14] = [
     "/busbar.v1.Broker/Metadata",
     "/busbar.v1.Admin/DescribeCluster",
     "/busbar.v1.Admin/DescribeTopic",
@@ -36,6 +36,7 @@ const AT_ANY_LEVEL: [&str; 13] = [
     "/busbar.ops.v1.Monitoring/GetVersions",
     "/busbar.ops.v1.Placement/DescribePlacement",
     "/busbar.ops.v1.Topics/ListPartitionSets",
+    "/busbar.ops.v1.Topics/ListTopicLinks",
     "/busbar.ops.v1.Traffic/GetTraffic",
 ];
 
