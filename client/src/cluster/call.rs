@@ -74,6 +74,8 @@ enum NodeStatus {
     Broken,
     /// The node does not know the topic or partition. It may lag behind other nodes that do.
     UnknownTopic,
+    /// The node is of an older release. During a rolling upgrade, a new node's gateway must find a node that is not.
+    LacksCall,
     Refused,
 }
 
@@ -88,9 +90,9 @@ struct Round {
     any_reachable: bool,
     /// Whether any connection broke during the call.
     broken: bool,
-    /// The error of a node that does not know the topic or partition.
+    /// The error of a node that does not know the topic, the partition or the call.
     unknown: Option<ClientError>,
-    /// Whether some node refused the call for another reason than an unknown topic or partition.
+    /// Whether some node refused the call for another reason than those of `unknown`.
     any_refused: bool,
 }
 
@@ -101,6 +103,11 @@ impl Round {
             NodeStatus::UnknownTopic => {
                 self.any_reachable = true;
                 self.unknown = Some(error);
+                return;
+            }
+            NodeStatus::LacksCall => {
+                self.any_reachable = true;
+                self.unknown.get_or_insert(error);
                 return;
             }
             NodeStatus::Refused => {
@@ -212,11 +219,11 @@ impl Cluster {
                 Err(round) => round,
             };
 
-            // One node may lag, so a topic is unknown only if all nodes that have responded say so.
+            // One node may lag, so a topic or call is unknown only if all nodes that have responded say so.
             if !round.any_refused
-                && let Some(unknown_topic) = round.unknown
+                && let Some(unknown) = round.unknown
             {
-                return Err(unknown_topic);
+                return Err(unknown);
             }
 
             let last_error = round.last.unwrap_or(ClientError::Closed);
@@ -320,6 +327,10 @@ impl Cluster {
                 return NodeResult::Done(response);
             }
             Ok(Err(status)) => match Refusal::from_status(&status) {
+                Some(refusal) if status.code() == tonic::Code::Unimplemented => {
+                    let node_status = NodeStatus::LacksCall;
+                    return NodeResult::Next { error: refusal.into(), wait: None, node_status };
+                }
                 Some(refusal) => return refused(call, refusal),
                 // tonic's code for a message above the client's own limit. Another node would be no different.
                 None if status.code() == tonic::Code::OutOfRange => {

@@ -215,8 +215,8 @@ impl Service<Request<Body>> for Channel {
             };
             pin.observe(response.headers());
             staleness::observe(response.headers());
-            if let Some(refusal) = missing_call(response.headers(), uri.path()) {
-                return Ok(refusal.to_status().into_http());
+            if let Some(status) = missing_call(response.headers(), uri.path()) {
+                return Ok(status.into_http());
             }
 
             // If the broker refuses the token, `watch` may replace the token and make the refusal retryable.
@@ -241,14 +241,15 @@ fn explain_refused_stream(error: transport::Error) -> StdError {
     }
 }
 
-/// Explains a node's `UNIMPLEMENTED`. The client has no fallback for a call that a node lacks, because brokers are
-/// upgraded before clients. Without a node id, the status is from a proxy or from a server that is no broker.
-fn missing_call(response: &HeaderMap, path: &str) -> Option<Refusal> {
+/// Adds a refusal to a node's `UNIMPLEMENTED`. The client has no substitute for a call that the nodes lack, because
+/// brokers are upgraded before clients. Without a node id, the status is from a proxy or a server that is no broker.
+fn missing_call(response: &HeaderMap, path: &str) -> Option<Status> {
     let code = Code::from_bytes(response.get(Status::GRPC_STATUS)?.as_bytes());
     let node = response.get(headers::NODE_ID)?.to_str().ok()?;
     (code == Code::Unimplemented).then(|| {
         let message = format!("node {node:.64} lacks the call {path}: upgrade the brokers before the clients");
-        Refusal::new(Reason::FailedPrecondition, message)
+        let refusal = Refusal::new(Reason::FailedPrecondition, message).to_status();
+        Status::with_details(code, refusal.message(), refusal.details().to_vec().into())
     })
 }
 

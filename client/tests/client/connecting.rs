@@ -123,6 +123,22 @@ async fn a_call_that_a_node_lacks_asks_for_an_upgrade_of_the_brokers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn in_a_rolling_upgrade_a_call_finds_the_node_that_has_it() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    // The client prefers the node that served it last, so the upgraded node differs between the calls.
+    for node in [1, 1, 2] {
+        cluster.create("old", 1);
+        cluster.edit_all(|state| state.access.upgraded = Some(node));
+        cluster.edit_all(|state| state.access.too_new = Some("DeleteTopic"));
+        client.admin().delete_topic("old").await.expect("a change");
+
+        cluster.edit_all(|state| state.access.upgraded = Some(3 - node));
+        cluster.edit_all(|state| state.access.too_new = Some("ListTopicLinks"));
+        client.admin().topic_links().await.expect("a read");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unknown_topic_is_refused_with_the_brokers_advice() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     for error in [

@@ -29,6 +29,8 @@ pub(crate) struct Access {
     pub(crate) denied: Option<&'static str>,
     /// The RPC that the nodes lack, as if they were older than the client.
     pub(crate) too_new: Option<&'static str>,
+    /// The node that has that RPC nevertheless.
+    pub(crate) upgraded: Option<u64>,
     /// How often each RPC was called.
     pub(crate) calls: BTreeMap<String, usize>,
 }
@@ -65,7 +67,8 @@ pub(super) fn check(
             return Ok(refusal.to_status().into_http());
         }
 
-        if shared.state.lock().access.too_new == Some(&rpc) {
+        let is_upgraded = shared.state.lock().access.upgraded == Some(node);
+        if !is_upgraded && shared.state.lock().access.too_new == Some(&rpc) {
             let mut response = Status::unimplemented("scripted").into_http();
             response.headers_mut().insert(headers::NODE_ID, node.into());
             return Ok(response);
