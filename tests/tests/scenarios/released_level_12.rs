@@ -121,8 +121,13 @@ fn check_catalog(catalog: &Value, prefix: &str) -> anyhow::Result<()> {
     ensure!(pin["complete_until_ms"].is_i64(), "{prefix}: {pin}");
 
     let jobs = topic_id(catalog, &format!("{prefix}-jobs")).context("no topic of jobs")?;
-    for upload in ["automatic", "manual"] {
-        assert_eq!(catalog["companions"][jobs][format!("{prefix}-{upload}")], upload, "{prefix}");
+    // The rise to level 15 has turned the two kinds of companion into links.
+    for (upload, is_approved) in [("automatic", true), ("manual", false)] {
+        let companion = topic_id(catalog, &format!("{prefix}-{upload}")).context("no companion")?;
+        let link = &catalog["ownership"][companion][0];
+        assert_eq!(link["owner"], jobs, "{prefix}: {link}");
+        assert_eq!(link["role"], "dead_letters", "{prefix}: {link}");
+        assert_eq!(link["tie"] != "unapproved", is_approved, "{prefix}: {link}");
     }
 
     for user in [format!("{prefix}-restored"), format!("{prefix}-rotated")] {

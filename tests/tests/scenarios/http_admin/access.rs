@@ -66,7 +66,7 @@ const ROWS: &[(&str, &str, &str)] = &[
     (
         "reset_group",
         "group billing, group copy, subscribe orders",
-        r#"POST /v1/groups/copy/reset {"to_group":"billing"}"#,
+        r#"POST /v1/groups/copy/reset {"to_group":"billing","allow_data_loss":true}"#,
     ),
     ("set_group_filter", "group copy, subscribe orders", r#"PUT /v1/groups/copy/filter {"filter":""}"#),
     ("forget_topic", "group copy, subscribe orders", r#"POST /v1/groups/copy/forget {"topic":"orders"}"#),
