@@ -184,9 +184,9 @@ mod target;
 mod test_support;
 #[cfg(feature = "testing")]
 pub mod testing;
-pub mod topic_link;
+mod topic_link;
 pub mod transactional;
-mod types;
+pub mod types;
 pub mod why;
 
 #[cfg(feature = "cloudevents")]
