@@ -38,7 +38,7 @@ pub struct Cluster {
     pub rebalance: Option<Rebalance>,
     /// The critical ones first.
     pub problems: Vec<ClusterProblem>,
-    /// Those that expire within 14 days, or have expired.
+    /// The certificates that expire within 14 days, or have expired.
     pub expiring_certificates: Vec<ExpiringCertificate>,
 }
 

@@ -62,7 +62,7 @@ struct Status {
     /// Only if the bucket lacks something, or keeps what it should not.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<BackupGaps>,
-    /// Those that expire within 14 days, or have expired.
+    /// The certificates that expire within 14 days, or have expired.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     expiring_certificates: Vec<ExpiringCertificate>,
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// It shows in the client's metrics, and is within what a limit saves up while no request waits.
+/// A reported wait shows in the client's metrics. This one is within what a limit saves up while no request waits.
 const REPORTED_MAX: Duration = Duration::from_millis(50);
 
 /// The time to report after a further wait. A longer pause that a refusal has asked for stays.

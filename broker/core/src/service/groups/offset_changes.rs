@@ -13,7 +13,7 @@ use crate::{
 pub(crate) struct OffsetChanges(Vec<(PartitionKey, Option<Offset>, Option<Offset>)>);
 
 impl OffsetChanges {
-    /// Those of the `new` offsets that differ from the committed ones.
+    /// The `new` offsets that differ from the committed ones.
     pub(super) fn of_commit(
         shard: &Shard,
         group: &GroupName,

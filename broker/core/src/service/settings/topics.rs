@@ -238,8 +238,8 @@ fn heirs_with_own_replicas(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpe
         return Vec::new();
     }
     let is_stated = |topic: &&Topic| wanted.get(topic.name.as_str()).is_some_and(|spec| spec.replicas.is_some());
-    let heirs = catalog.topics().with_heirs(owner.id).into_iter().skip(1);
-    heirs.filter_map(|id| catalog.topics().by_id(id)).filter(is_stated).map(|topic| topic.id).collect()
+    let inheritors = catalog.topics().with_inheritors(owner.id).into_iter().skip(1);
+    inheritors.filter_map(|id| catalog.topics().by_id(id)).filter(is_stated).map(|topic| topic.id).collect()
 }
 
 /// Waits for late initial nodes, if the size of the cluster decides the replicas of one of the file's new topics.
@@ -535,8 +535,8 @@ fn chosen_by_wanted(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpec>) -> 
     let topics = catalog.topics();
     let mut ids = BTreeSet::new();
     for listed in wanted.keys().filter_map(|name| topics.by_name(name)) {
-        let heirs = topics.with_heirs(listed.id).into_iter().skip(1).filter_map(|id| topics.by_id(id));
-        for chosen in heirs.filter(|heir| Role::of_name(heir.name.as_str()).is_none()) {
+        let inheritors = topics.with_inheritors(listed.id).into_iter().skip(1).filter_map(|id| topics.by_id(id));
+        for chosen in inheritors.filter(|inheritor| Role::of_name(inheritor.name.as_str()).is_none()) {
             ids.insert(chosen.id);
             ids.extend(topics.moving_with(chosen.id));
         }

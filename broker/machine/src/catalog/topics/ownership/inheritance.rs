@@ -119,14 +119,15 @@ impl Topics {
     }
 
     /// `first`, and all that it owns directly or not, nearest first. A shadow's target follows nothing.
-    pub fn with_heirs(&self, first: TopicId) -> Vec<TopicId> {
+    pub fn with_inheritors(&self, first: TopicId) -> Vec<TopicId> {
         let mut found = Vec::new();
         let mut seen = BTreeSet::from([first]);
         let mut pending = VecDeque::from([first]);
         while let Some(id) = pending.pop_front() {
             found.push(id);
-            let heirs = self.owned_by(id).filter(|(_, link)| link.tie >= Tie::Approved && link.role != Role::Shadow);
-            pending.extend(heirs.map(|(topic, _)| topic.id).filter(|id| seen.insert(*id)));
+            let inheritors =
+                self.owned_by(id).filter(|(_, link)| link.tie >= Tie::Approved && link.role != Role::Shadow);
+            pending.extend(inheritors.map(|(topic, _)| topic.id).filter(|id| seen.insert(*id)));
         }
         found
     }
@@ -202,7 +203,7 @@ impl Catalog {
 
     /// Lets a topic with a new link inherit, and all that it owns.
     pub(in crate::catalog) fn inherit_all(&mut self, first: TopicId, spare: Spare<'_>) {
-        for id in self.topics.with_heirs(first) {
+        for id in self.topics.with_inheritors(first) {
             self.topics.inherit_opt_out(id);
             self.topics.inherit_batch_limit(id);
             self.inherit_replicas(id, None, spare);
@@ -231,12 +232,12 @@ impl Catalog {
         if has_new_limit {
             topics.by_id.entry(id).and_modify(|topic| topic.stated.batch_limit = is_own_limit);
         }
-        for heir in topics.with_heirs(id).into_iter().skip(1) {
+        for inheritor in topics.with_inheritors(id).into_iter().skip(1) {
             if has_new_limit {
-                topics.inherit_batch_limit(heir);
+                topics.inherit_batch_limit(inheritor);
             }
             if has_new_backup {
-                topics.inherit_opt_out(heir);
+                topics.inherit_opt_out(inheritor);
             }
         }
         Ok(applied)
@@ -250,8 +251,10 @@ impl Catalog {
         self.topics.by_id.entry(id).and_modify(|topic| topic.stated.replicas = is_own);
 
         let spare = Spare { unreachable: &change.unreachable, max: Some(change.node_replicas_max) };
-        for heir in self.topics.with_heirs(id).into_iter().skip(1).filter(|heir| !change.kept.contains(heir)) {
-            self.inherit_replicas(heir, Some(before), spare);
+        for inheritor in
+            self.topics.with_inheritors(id).into_iter().skip(1).filter(|inheritor| !change.kept.contains(inheritor))
+        {
+            self.inherit_replicas(inheritor, Some(before), spare);
         }
     }
 

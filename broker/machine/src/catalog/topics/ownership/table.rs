@@ -44,9 +44,10 @@ impl Role {
 pub enum Tie {
     /// No principal that may alter the topic has chosen it, so the link changes nothing about the topic.
     Unapproved,
-    /// It was chosen by such a principal, but may have records of its own. So it only gains backup, replicas and room.
+    /// Such a principal has chosen the topic, which may have records of its own. So it only gains backup, replicas and
+    /// room.
     Approved,
-    /// It was also empty then. So patterns leave it out, and it may lose a backup and replicas with its owners.
+    /// The topic was also empty then. So patterns leave it out, and it may lose a backup and replicas with its owners.
     Dedicated,
     /// Its name is derived from the owner's. So it also moves with the owner, unless it has another.
     Derived,
