@@ -74,8 +74,8 @@ error_codes! {
     Throttled = "THROTTLED", Overloaded, ResourceExhausted;
     /// A policy injected this failure in the client, and nothing was sent. The message names the policy.
     FaultInjected = "FAULT_INJECTED", Overloaded, Unavailable;
-    /// A batch for a compacted topic has a record without a key, or records whose keys can't be read. Nothing of the
-    /// batch is stored. Give each record a key.
+    /// A batch for a compacted topic has a record without a key, or records whose keys can't be read; or a record has
+    /// a key's expiry that is malformed or that the topic does not support. Nothing of the batch is stored.
     InvalidRecord = "INVALID_RECORD", InvalidArgument, InvalidArgument;
     /// A record's timestamp is outside the topic's bounds. Nothing of the batch is stored. Check the clocks, and that
     /// the timestamp is in milliseconds.

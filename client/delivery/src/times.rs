@@ -1,14 +1,18 @@
-//! A record's delivery time and expiry time for consumer groups and queues.
+//! The times in a record's headers: two for consumer groups and queues, and one for the record's key.
 //!
 //! | header | value |
 //! |---|---|
 //! | `busbar-deliver-at` | the earliest delivery time, in decimal milliseconds since the Unix epoch |
 //! | `busbar-expires-at` | the time from which the record is not delivered, in the same form |
+//! | `busbar-key-expires-at` | the time from which the leader deletes the key, unless a later record has replaced this one |
 //!
 //! Invariants: a malformed header is treated as absent; the last header of a name wins.
 
+use busbar_proto::batch::RecordView;
+
 pub const DELIVER_AT: &str = "busbar-deliver-at";
 pub const EXPIRES_AT: &str = "busbar-expires-at";
+pub const KEY_EXPIRES_AT: &str = "busbar-key-expires-at";
 
 /// The delivery and expiry times in a record's headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,6 +52,12 @@ impl Times {
         let earliest_ms = self.due_ms.map_or(now_ms, |due_ms| due_ms.max(now_ms));
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= earliest_ms)
     }
+}
+
+/// When a record's key expires, in milliseconds since the Unix epoch. A tombstone has no value that could expire.
+pub fn key_expiry_ms(record: &RecordView) -> Option<i64> {
+    record.value.as_ref()?;
+    parse(record.header(KEY_EXPIRES_AT)?)
 }
 
 /// Parses a header's value. Only digits are allowed, so that a time has one spelling.

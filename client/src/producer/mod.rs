@@ -344,6 +344,7 @@ impl Producer {
         let given_header_count = record.headers.len();
         let given_deliver_at = record.deliver_at;
         let given_expires_at = record.expires_at;
+        let given_key_expires_at = record.key_expires_at;
 
         let cluster = &router.own.cluster;
         record.write_schedule_headers(|| cluster.time_ms_unless_wrong());
@@ -360,6 +361,7 @@ impl Producer {
                 record.headers.truncate(given_header_count);
                 record.deliver_at = given_deliver_at;
                 record.expires_at = given_expires_at;
+                record.key_expires_at = given_key_expires_at;
                 Err(TrySendError::Full(Box::new(record)))
             }
             Err(error) => {

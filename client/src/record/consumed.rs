@@ -164,4 +164,10 @@ impl ConsumedRecord {
     pub fn expires_at_ms(&self) -> Option<i64> {
         self.header(EXPIRES_AT).and_then(|text| times::parse(text))
     }
+
+    /// The time at which the record's key expires, in the form of [`Self::deliver_at_ms`]. See
+    /// [`Record::key_expires_after`](crate::Record::key_expires_after).
+    pub fn key_expires_at_ms(&self) -> Option<i64> {
+        times::key_expiry_ms(&self.view)
+    }
 }

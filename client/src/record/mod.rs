@@ -7,7 +7,7 @@ mod null_header;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use busbar_delivery::times::{self, DELIVER_AT, EXPIRES_AT};
+use busbar_delivery::times::{self, DELIVER_AT, EXPIRES_AT, KEY_EXPIRES_AT};
 use bytes::Bytes;
 
 pub use self::consumed::ConsumedRecord;
@@ -53,6 +53,8 @@ pub struct Record {
     pub deliver_at: Option<ScheduleTime>,
     /// Consumer groups do not deliver the record from this time on.
     pub expires_at: Option<ScheduleTime>,
+    /// The key is deleted at this time, unless a later record has replaced this one. See [`Record::key_expires_after`].
+    pub key_expires_at: Option<ScheduleTime>,
 }
 
 impl Record {
@@ -194,13 +196,40 @@ impl Record {
         self
     }
 
-    /// Converts `deliver_at` and `expires_at` into headers, relative to now, and clears both fields.
+    /// The key expires `lifetime` after the record was sent: the leader then deletes it with a tombstone, unless a
+    /// later record has replaced this one. Written as the header `busbar-key-expires-at`. The topic needs a
+    /// [key index](crate::TopicOptions::key_index) and compaction, and any other refuses the record.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let session = busbar_client::Record::new("alice").key("s-1").key_expires_after(Duration::from_secs(900));
+    /// # assert!(session.key_expires_at.is_some());
+    /// ```
+    #[must_use]
+    pub fn key_expires_after(mut self, lifetime: Duration) -> Self {
+        self.key_expires_at = Some(ScheduleTime::In(lifetime));
+        self
+    }
+
+    /// As [`Self::key_expires_after`], with an absolute time.
+    #[must_use]
+    pub fn key_expires_at(mut self, time: SystemTime) -> Self {
+        self.key_expires_at = Some(ScheduleTime::at(time));
+        self
+    }
+
+    /// Converts the three fields of type [`ScheduleTime`] into headers, relative to now, and clears the fields.
     pub(crate) fn write_schedule_headers(&mut self, now_ms: impl FnOnce() -> i64) {
-        if self.deliver_at.is_none() && self.expires_at.is_none() {
+        if self.deliver_at.is_none() && self.expires_at.is_none() && self.key_expires_at.is_none() {
             return;
         }
         let now_ms = now_ms();
-        for (name, time) in [(DELIVER_AT, self.deliver_at.take()), (EXPIRES_AT, self.expires_at.take())] {
+        let fields = [
+            (DELIVER_AT, self.deliver_at.take()),
+            (EXPIRES_AT, self.expires_at.take()),
+            (KEY_EXPIRES_AT, self.key_expires_at.take()),
+        ];
+        for (name, time) in fields {
             let time = time.map(|time| (name.to_owned(), Bytes::from(time.unix_ms(now_ms).to_string())));
             self.headers.extend(time);
         }
@@ -225,7 +254,9 @@ impl Record {
 
     /// The delivery or expiry time that is in the wrong unit or form, if there is one.
     pub(crate) fn wrong_time(&self) -> Option<WrongTime> {
-        [(DELIVER_AT, self.deliver_at), (EXPIRES_AT, self.expires_at)].into_iter().find_map(|(header, field)| {
+        let fields =
+            [(DELIVER_AT, self.deliver_at), (EXPIRES_AT, self.expires_at), (KEY_EXPIRES_AT, self.key_expires_at)];
+        fields.into_iter().find_map(|(header, field)| {
             let time_ms = match field {
                 Some(ScheduleTime::In(_)) => return None,
                 Some(ScheduleTime::AtMs(time_ms)) => Some(time_ms),

@@ -91,6 +91,7 @@ fn the_table_knows_each_field(record: Record, topic: TopicOptions) {
         tombstone: _,
         deliver_at: _,
         expires_at: _,
+        key_expires_at: _,
         value: _,
         headers: _,
         timestamp_ms: _,
