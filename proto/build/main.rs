@@ -7,8 +7,13 @@ use std::{env, error::Error, fmt::Write as _, fs, path::Path};
 use tonic_prost_build::Builder;
 
 /// The files of `busbar.v1`.
-const V1: &[&str] =
-    &["busbar/v1/broker.proto", "busbar/v1/admin.proto", "busbar/v1/groups.proto", "busbar/v1/keys.proto"];
+const V1: &[&str] = &[
+    "busbar/v1/broker.proto",
+    "busbar/v1/admin.proto",
+    "busbar/v1/groups.proto",
+    "busbar/v1/keys.proto",
+    "busbar/v1/schedule.proto",
+];
 
 /// The files of `busbar.ops.v1`.
 const OPS: &[&str] = &[

@@ -50,6 +50,10 @@ pub const KEY_CONDITIONS_MAX: usize = 16;
 pub const KEYS_PER_REQUEST_MAX: usize = 1024;
 /// Records in one page of a key's history.
 pub const HISTORY_PAGE_RECORDS_MAX: usize = 1000;
+/// Ranges of offsets in one request for due records.
+pub const DUE_RANGES_MAX: usize = 8192;
+/// Due records in one response.
+pub const DUE_RECORDS_MAX: usize = 1000;
 /// Target size of the records in the response to a read by key. A single record may exceed it.
 pub const KEY_RESPONSE_BYTES_TARGET: usize = 1 << 20;
 /// Tombstones that one tombstone horizon can exclude from removal.
