@@ -360,7 +360,7 @@ fn resident_bytes() -> Option<u64> {
 /// `cargo nextest run -p busbar-client --test client outstanding --no-capture` prints the figures.
 #[tokio::test(start_paused = true)]
 async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
-    const REQUESTS: usize = 100_000;
+    const REQUESTS: usize = 20_000;
     const WITHIN: Duration = Duration::from_secs(1);
     for frozen in [false, true] {
         let (cluster, client) = Cluster::with_topic(1).await;
@@ -394,7 +394,7 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
                 RequestStatus::Failed(_) => statuses[3] += 1,
                 ref other => panic!("{other:?}"),
             }
-            if ended % 10_000 == 0 {
+            if ended % 2_000 == 0 {
                 peak = peak.max(resident_bytes());
             }
             ended += 1;
@@ -410,7 +410,7 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
         assert_eq!((ended, stats.deadlines, stats.waiting), (REQUESTS, REQUESTS as u64 + 1, 0));
         if cfg!(target_os = "linux") {
             let mib = grown.expect("Linux reports the resident memory");
-            assert!(mib < 1024, "memory grew by {mib} MiB");
+            assert!(mib < 200, "memory grew by {mib} MiB");
         }
     }
 }

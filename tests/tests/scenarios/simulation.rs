@@ -29,6 +29,16 @@ fn a_seed_repeats_exactly() {
     assert_ne!(simulate("--seed 6 --seconds 20 --json"), first);
 }
 
+/// CI's share of the tests of queues and the bucket below, which take minutes without optimisation.
+#[test]
+#[ignore = "needs the simulator"]
+fn a_seed_with_queues_and_a_bucket_is_clean() {
+    let output = simulate("--seed 3 --seconds 15 --pause-ms 1500 --transactions=false --queues --remote --json");
+    let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
+    assert!(summary["queues"]["acked"].as_u64() > Some(0), "{output}");
+    assert!(summary["remote"]["indexes"].as_u64() > Some(0), "{output}");
+}
+
 #[test]
 #[ignore = "a soak"]
 fn soak_a_simulated_hour_repeats_exactly() {

@@ -209,6 +209,7 @@ async fn simulate_table(kind: Kind, causes: &[Cause]) -> anyhow::Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes minutes without optimisation"]
 async fn a_simulated_group_tells_outages_from_few_bad_records() -> anyhow::Result<()> {
     simulate_table(Kind::Group, &[Cause::Outage, Cause::FewBadRecords]).await?;
     // A breaker pauses the good records too, so it keeps only the promise about outages.
