@@ -7,7 +7,7 @@ use busbar_proto::Offset;
 use bytes::Bytes;
 
 use crate::{
-    delayed_ranges::{DelayedRange, NEVER},
+    delayed_ranges::DelayedRange,
     queue_state::SavedQueue,
     ranges::Ranges,
     state::{State, StateError},
@@ -99,7 +99,7 @@ pub fn in_queue(committed: Offset, state: &[u8], record: Offset, now_ms: i64) ->
 /// says why nothing has changed.
 fn finish(done: &mut Ranges, delayed: &[DelayedRange], committed: Offset, record: Offset) -> Result<Offset, Skip> {
     if record < committed || done.contains(record) {
-        let may_wait = delayed.iter().any(|range| range.due_ms != NEVER && (range.start..range.end).contains(&record));
+        let may_wait = delayed.iter().any(|range| range.may_hold(record));
         return Err(if may_wait { Skip::InDelayedRange } else { Skip::AlreadyFinished });
     }
 

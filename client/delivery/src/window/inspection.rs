@@ -68,7 +68,7 @@ pub fn inspect_done(delayed: &[DelayedRange], removed: &Removed, offset: Offset)
 
 pub(super) fn done(delayed: &[DelayedRange], offset: Offset) -> RecordInspection {
     let mut inspection = of_history(RecordStage::Done, None);
-    let covers = |range: &&DelayedRange| (range.start..range.end).contains(&offset) && range.waiting > 0;
+    let covers = |range: &&DelayedRange| range.may_hold(offset);
     inspection.waits_if_due_from_ms = delayed.iter().find(covers).map(|range| range.due_ms);
     inspection
 }

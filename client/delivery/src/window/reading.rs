@@ -190,7 +190,7 @@ impl<R> Window<R> {
             return true;
         }
         if self.is_done(offset) {
-            return self.ranges.as_slice().iter().all(|range| range.waiting_within(offset, offset.advance(1)) == 0);
+            return !self.ranges.as_slice().iter().any(|range| range.may_hold(offset));
         }
 
         // The record splits a run or a gap between done records, which adds to the state.

@@ -2,15 +2,20 @@
 //! reasons.
 //!
 //! A *delayed* record has a header with its due time, and *waits* until then. Too many may wait to keep them in memory,
-//! so a range stores only its bounds and one time, which separates the waiting records from the others. A *rescan*
-//! reads the due ranges from the log again, and releases the records that are due by a cutoff time.
+//! so a range stores only its bounds and one time, which separates the waiting records from the others. The partition's
+//! index of due times says which records are due; see `pages`. Below feature level 15, `rescan` finds them.
 //!
 //! Invariants:
 //! - ranges are non-empty, sorted and disjoint, and the first has a waiting record;
 //! - a record in a range waits if and only if it is due at [`DelayedRange::due_ms`] or later;
 //! - in each range, `released_before_ms <= due_ms`.
 
+mod pages;
+mod rescan;
+
 use busbar_proto::Offset;
+
+pub use self::pages::{DueKey, DueQuery, PageSummary};
 
 /// From this many ranges on, neighbours are merged to make space for a new one.
 pub(super) const RANGES_TARGET: usize = 256;
@@ -28,7 +33,7 @@ pub struct DelayedRange {
     pub released_before_ms: i64,
     /// No waiting record is due before this.
     pub due_ms: i64,
-    /// How many records wait. Too high after retention or compaction, so it serves only for reports.
+    /// About how many records wait. Only for reports: a range that was split has a share of the count, which may be 0.
     pub waiting: u64,
 }
 
@@ -48,6 +53,11 @@ impl DelayedRange {
     /// The most records that wait within `start..end`.
     pub fn waiting_within(&self, start: Offset, end: Offset) -> u64 {
         self.waiting.min(self.end.min(end).distance_from(self.start.max(start)))
+    }
+
+    /// Whether a record may wait at `offset`.
+    pub fn may_hold(&self, offset: Offset) -> bool {
+        self.due_ms != NEVER && (self.start..self.end).contains(&offset)
     }
 
     /// Merges this range with `next`, if one time still separates all waiting records from all released ones.
@@ -73,11 +83,13 @@ pub struct DelayedRanges {
     cursor: Option<usize>,
     /// The lowest due time of all ranges.
     earliest_ms: i64,
+    /// The end of the last [`DueQuery`]. Later records start a range of their own, which keeps their exact due time.
+    queried_end: Offset,
 }
 
 impl DelayedRanges {
     pub fn new(ranges: Vec<DelayedRange>) -> Self {
-        let mut new = Self { ranges, cursor: None, earliest_ms: NEVER };
+        let mut new = Self { ranges, cursor: None, earliest_ms: NEVER, queried_end: Offset::ZERO };
         new.ranges_removed();
         new
     }
@@ -100,73 +112,6 @@ impl DelayedRanges {
     pub fn push(&mut self, record: DelayedRange) {
         self.cursor = None;
         self.add(record);
-    }
-
-    /// Makes the next rescan start at the first range that is due.
-    pub fn rewind(&mut self) {
-        self.cursor = None;
-    }
-
-    /// The offset at which a rescan for the records due by `cutoff_ms` continues; `None` if it is complete.
-    pub fn rescan_position(&mut self, cutoff_ms: i64) -> Option<Offset> {
-        if self.cursor.is_none_or(|cursor| self.ranges[cursor].due_ms > cutoff_ms) {
-            self.cursor = self.ranges.iter().position(|range| range.due_ms <= cutoff_ms);
-        }
-        Some(self.ranges[self.cursor?].start)
-    }
-
-    /// Moves the rescan to `offset`, because no waiting record comes before it.
-    pub fn rescan_skip_to(&mut self, offset: Offset, cutoff_ms: i64) {
-        while self.rescan_position(cutoff_ms).is_some_and(|position| position < offset) {
-            let Some(cursor) = self.cursor else { return };
-            if offset < self.ranges[cursor].end {
-                self.ranges[cursor].start = offset;
-            } else {
-                self.ranges.remove(cursor);
-                self.ranges_removed();
-            }
-        }
-    }
-
-    /// Moves the rescan past a record. Returns whether the record was waiting and is due by `cutoff_ms`; it then no
-    /// longer waits.
-    ///
-    /// The rescan consumes the range at the cursor from the front. A record that was waiting is added again before the
-    /// cursor, with its exact due time. A released record is added too, so that no later merge makes it wait again.
-    pub fn rescan(&mut self, offset: Offset, due_ms: Option<i64>, cutoff_ms: i64) -> bool {
-        self.rescan_skip_to(offset, cutoff_ms);
-        let Some(cursor) = self.cursor else { return false };
-        let range = &mut self.ranges[cursor];
-        if range.start != offset {
-            // The record lies before the next due range.
-            return false;
-        }
-
-        // Only the records that are due at the range's time or later were waiting.
-        let mut is_released = false;
-        if let Some(due_ms) = due_ms
-            && due_ms >= range.due_ms
-        {
-            range.waiting = range.waiting.saturating_sub(1);
-            let still_waits = due_ms > cutoff_ms;
-            let record = DelayedRange::of_record(offset, due_ms, still_waits, range.released_before_ms);
-            self.add(record);
-            is_released = !still_waits;
-        }
-
-        self.consume_through(offset);
-        is_released
-    }
-
-    /// Makes the range at the cursor start after `offset`, and removes the range if nothing is left of it.
-    fn consume_through(&mut self, offset: Offset) {
-        let Some(cursor) = self.cursor else { return };
-        let range = &mut self.ranges[cursor];
-        range.start = offset.advance(1);
-        if range.start == range.end {
-            self.ranges.remove(cursor);
-            self.ranges_removed();
-        }
     }
 
     /// Drops the offsets below `log_start`. Returns the most records that waited there.
@@ -199,7 +144,9 @@ impl DelayedRanges {
         };
 
         // A long range is costly to read again, so it grows only if there is no space for another range.
-        if merged.end.distance_from(merged.start) > SPAN_TARGET {
+        let is_long = merged.end.distance_from(merged.start) > SPAN_TARGET;
+        let extends_query = merged.start < self.queried_end && self.queried_end <= record.start;
+        if is_long || (extends_query && self.cursor.is_none()) {
             let has_space = self.make_space();
             if has_space {
                 self.insert(record);
