@@ -52,6 +52,14 @@ pub fn report_full_disks(client: &Client) {
     *client.cluster.full_disk.lock() = FullDisk::Report;
 }
 
+/// Waits until the lock is valid beyond `known`, and returns the end of its validity, or why it is lost. Cancel safe.
+pub async fn lock_validity_beyond(
+    lock: &crate::Lock,
+    known: Option<tokio::time::Instant>,
+) -> Result<tokio::time::Instant, crate::LockError> {
+    lock.validity_beyond(known).await
+}
+
 /// The refusal that a publish of this producer would get for a lack of rights.
 pub fn publish_denial<'a>(client: &'a Client, producer: &'a Producer) -> BoxFuture<'a, Option<Refusal>> {
     Box::pin(crate::publish_check::denial(&client.cluster, producer))

@@ -24,7 +24,8 @@ pub use crate::{
         OffsetUpdate, PartitionClaim, QueueBuilder, Received, RemovedRecords, SettleError, Worker, WorkerBuilder,
     },
     keys::{
-        Condition, History, HistoryPage, KeyRecord, Keys, Lock, LockBuilder, LockError, Update, UpdateError, Version,
+        Condition, History, HistoryPage, HolderWatch, KeyRecord, Keys, Lock, LockBuilder, LockError, LockHolder,
+        Update, UpdateError, Version,
     },
     patterns::{
         DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,

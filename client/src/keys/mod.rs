@@ -30,7 +30,7 @@ use bytes::Bytes;
 
 pub use self::{
     history::{History, HistoryPage},
-    lock::{Lock, LockBuilder, LockError},
+    lock::{HolderWatch, Lock, LockBuilder, LockError, LockHolder},
     update::{Update, UpdateError},
     write::Idempotency,
 };

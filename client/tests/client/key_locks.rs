@@ -226,3 +226,50 @@ async fn other_data_a_bad_lease_and_a_missing_topic_are_errors() -> anyhow::Resu
     assert!(!error.is_retryable(), "{error}");
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn others_read_and_watch_the_value_of_each_holder() -> anyhow::Result<()> {
+    let (_broker, keys) = locks().await?;
+    let mut watch = keys.lock("l").watch();
+    assert_eq!(keys.lock("l").holder().await?, None);
+    assert_eq!(watch.next().await?, None);
+
+    for value in ["web 1 token=x", ""] {
+        let lock = keys.lock("l").value(value).acquire().await?;
+        let holder = within(SECOND, "the holder", watch.next()).await?.expect("the lock is held");
+        assert_eq!((holder.value.as_str(), holder.token, holder.lease), (value, lock.token(), LEASE));
+
+        assert!(timeout(2 * LEASE, watch.next()).await.is_err(), "a renewal is no change");
+        assert_eq!(keys.lock("l").holder().await?, Some(holder));
+        lock.release().await?;
+        assert_eq!(within(SECOND, "the release", watch.next()).await?, None);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_reports_a_dead_holder_as_gone_after_its_lease() -> anyhow::Result<()> {
+    let (_broker, keys) = locks().await?;
+    keys.publish_if([Record::new("lease_ms=60000 token=3-0000000000000001").key("l")], []).await?;
+    let mut watch = keys.lock("l").watch();
+    let start = Instant::now();
+    assert_eq!(watch.next().await?.map(|holder| holder.token), Some(3));
+    assert_eq!(within(HOUR, "the end of the lease", watch.next()).await?, None);
+    assert_eq!(start.elapsed().as_secs(), 60);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_names_no_holder_and_other_data_and_a_long_value_are_errors() -> anyhow::Result<()> {
+    let (_broker, keys) = locks().await?;
+    keys.publish_if([Record::new("lease_ms=1000").key("l")], []).await?;
+    assert_eq!(keys.lock("l").holder().await?, None);
+
+    keys.publish_if([Record::new("12.50").key("l")], []).await?;
+    assert!(matches!(keys.lock("l").holder().await, Err(KeyError::Decode { .. })));
+    assert!(matches!(keys.lock("l").watch().next().await, Err(KeyError::Decode { .. })));
+
+    let error = keys.lock("other").value("v".repeat(Lock::VALUE_BYTES_MAX + 1)).acquire().await.unwrap_err();
+    assert!(error.to_string().contains("at most 1024 bytes"), "{error}");
+    Ok(())
+}

@@ -1,14 +1,12 @@
 //! The task that renews a lock until the application lets go, and then releases it.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
 };
 
-use super::{LockError, lease::Lease};
+use super::{LockBuilder, LockError, lease::Lease};
 use crate::{
     Record,
     keys::{Condition, KeyError, Keys, Version},
@@ -30,6 +28,7 @@ pub(super) enum Status {
 pub(super) struct Holder {
     keys: Keys,
     name: Bytes,
+    value: String,
     lease: Lease,
     /// The last version that is known to be this holder's.
     version: Version,
@@ -38,8 +37,16 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    pub(super) fn new(keys: Keys, name: Bytes, lease: Duration, claim: Version) -> Self {
-        Self { keys, name, lease: Lease { duration: lease, token: Some(claim) }, version: claim, is_uncertain: false }
+    pub(super) fn new(lock: LockBuilder, claim: Version) -> Self {
+        let LockBuilder { keys, name, value, lease } = lock;
+        Self {
+            keys,
+            name,
+            value,
+            lease: Lease { duration: lease, token: Some(claim) },
+            version: claim,
+            is_uncertain: false,
+        }
     }
 
     pub(super) async fn run(
@@ -78,7 +85,7 @@ impl Holder {
     async fn renew_until_lost(&mut self, status: &watch::Sender<Status>) -> LockError {
         let mut until = self.now() + self.lease.validity();
         loop {
-            let sent = match self.write(self.lease.to_record(self.name.clone()), until).await {
+            let sent = match self.write(self.lease.to_record(self.name.clone(), &self.value), until).await {
                 Ok(sent) => sent,
                 Err(error) => return error,
             };

@@ -16,6 +16,7 @@
 
 mod holder;
 mod lease;
+mod observer;
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -27,6 +28,7 @@ use tokio::{
     time::Instant,
 };
 
+pub use self::observer::{HolderWatch, LockHolder};
 use self::{
     holder::{Holder, Status},
     lease::Lease,
@@ -43,6 +45,7 @@ const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::f
 pub struct LockBuilder {
     keys: Keys,
     name: Bytes,
+    value: String,
     lease: Duration,
 }
 
@@ -83,7 +86,7 @@ pub enum LockError {
         /// What happened to the last attempt.
         last: String,
     },
-    /// A call has failed, the lease is out of range, or the key holds something other than a lock.
+    /// A call has failed, an option is out of range, or the key holds something other than a lock.
     #[error(transparent)]
     Key(#[from] KeyError),
 }
@@ -98,11 +101,18 @@ impl LockError {
     }
 }
 
-/// What a contender has last read, and since when.
-#[derive(Clone, Copy)]
+/// What a contender or a watch has last read, and since when.
+#[derive(Clone, Copy, Debug)]
 struct Sighting {
     version: Option<Version>,
     since: Instant,
+}
+
+impl Sighting {
+    /// The sighting after a read that has returned `version` by `now`.
+    fn after(last: Option<Self>, version: Option<Version>, now: Instant) -> Self {
+        last.filter(|last| last.version == version).unwrap_or(Self { version, since: now })
+    }
 }
 
 /// The result of one look at the lock.
@@ -118,7 +128,8 @@ impl Keys {
     /// The lock with this name, which is a key of the topic. Use a compacted topic without a retention: whatever removes
     /// the key frees the lock at once, and its holder learns that only at its next renewal.
     pub fn lock(&self, name: impl AsRef<[u8]>) -> LockBuilder {
-        LockBuilder { keys: self.clone(), name: Bytes::copy_from_slice(name.as_ref()), lease: lease::DEFAULT }
+        let name = Bytes::copy_from_slice(name.as_ref());
+        LockBuilder { keys: self.clone(), name, value: String::new(), lease: lease::DEFAULT }
     }
 }
 
@@ -127,6 +138,12 @@ impl LockBuilder {
     /// fifth of the lease or 3 s, whichever is less, and gives up after four fifths without a renewal.
     pub fn lease(self, lease: Duration) -> Self {
         Self { lease, ..self }
+    }
+
+    /// What [`Self::holder`] and [`Self::watch`] tell others while this contender holds the lock, such as its address.
+    /// At most [`Lock::VALUE_BYTES_MAX`]. Empty by default.
+    pub fn value(self, value: impl Into<String>) -> Self {
+        Self { value: value.into(), ..self }
     }
 
     /// Waits for the lock, also through outages. Contenders are served in no particular order.
@@ -163,7 +180,7 @@ impl LockBuilder {
 
     fn contend(&self, waits: bool) -> BoxFuture<'_, Result<Option<Lock>, LockError>> {
         Box::pin(async move {
-            lease::check(self.lease).map_err(KeyError::Failed)?;
+            lease::check(self.lease, &self.value).map_err(KeyError::Failed)?;
             let mut sighting = None;
             let mut backoff = POLL_BACKOFF;
             let mut is_failing = false;
@@ -178,11 +195,15 @@ impl LockBuilder {
                     Err(_) if was_failing => {}
                     Err(error) => tracing::warn!(topic = self.keys.topic(), %error, "still waiting for a lock"),
                 }
-
-                let pause = backoff.next_delay();
-                crate::time::sleep(pause + jitter(pause, self.keys.topics.cluster.env.random())).await;
+                self.pause(&mut backoff).await;
             }
         })
+    }
+
+    /// Waits between two reads.
+    async fn pause(&self, backoff: &mut Backoff) {
+        let pause = backoff.next_delay();
+        crate::time::sleep(pause + jitter(pause, self.keys.topics.cluster.env.random())).await;
     }
 
     /// Reads the lock, and takes it if it is free or its lease has passed.
@@ -191,7 +212,7 @@ impl LockBuilder {
         let now = self.keys.topics.cluster.env.now();
         let version = record.as_ref().map(|record| record.version());
         let has_changed = sighting.is_some_and(|seen| seen.version != version);
-        let seen = sighting.filter(|_| !has_changed).unwrap_or(Sighting { version, since: now });
+        let seen = Sighting::after(*sighting, version, now);
         *sighting = Some(seen);
 
         let lease = record.as_ref().map(Lease::of).transpose()?;
@@ -212,14 +233,14 @@ impl LockBuilder {
 
     /// Stores a claim in place of `version`, and waits for its first renewal.
     async fn take(&self, version: Option<Version>) -> Result<Lock, LockError> {
-        let claim = Lease::CLAIM.to_record(self.name.clone());
+        let claim = Lease::CLAIM.to_record(self.name.clone(), "");
         let token = self.keys.publish_if([claim], [Condition::at(self.name.clone(), version)]).await?;
 
         let cluster = &self.keys.topics.cluster;
         let (report, status) = watch::channel(Status::Claimed);
         let (keep, dropped) = oneshot::channel();
         let (outcome, released) = oneshot::channel();
-        let holder = Holder::new(self.keys.clone(), self.name.clone(), self.lease, token);
+        let holder = Holder::new(self.clone(), token);
         cluster.tasks.spawn(Kind::Lock, holder.run(report, dropped, outcome));
 
         // From here on, a cancellation drops the lock, which releases it.
@@ -237,6 +258,8 @@ impl LockBuilder {
 impl Lock {
     /// The leases that [`LockBuilder::lease`] accepts.
     pub const LEASES: RangeInclusive<Duration> = lease::MIN..=lease::MAX;
+    /// The longest value that [`LockBuilder::value`] accepts.
+    pub const VALUE_BYTES_MAX: usize = lease::VALUE_BYTES_MAX;
 
     /// The fencing token, which is higher than that of every earlier holder. A frozen holder can outlast its lease, so
     /// pass the token to what the lock protects, and let that refuse a token below the highest that it has seen.
@@ -257,6 +280,18 @@ impl Lock {
     pub async fn lost(&self) {
         // An error means that the task which renews is gone, so the lock is lost too.
         let _ = self.status.clone().wait_for(|status| matches!(status, Status::Lost(_))).await;
+    }
+
+    /// Waits until the lock is valid beyond `known`, and returns the end of its validity, or why it is lost. Cancel safe.
+    pub(crate) async fn validity_beyond(&self, known: Option<Instant>) -> Result<Instant, LockError> {
+        let mut receiver = self.status.clone();
+        let is_news = |status: &Status| !matches!(status, Status::Held { until } if Some(*until) <= known);
+        let status = receiver.wait_for(is_news).await.map(|status| status.clone());
+        match status {
+            Ok(Status::Held { until }) => Ok(until),
+            Ok(Status::Lost(error)) => Err(error),
+            Ok(Status::Claimed) | Err(_) => Err(runtime_ended()),
+        }
     }
 
     /// Frees the lock for the next contender. The release goes on if the future is dropped.
