@@ -29,6 +29,18 @@ impl ScheduleTime {
     }
 }
 
+impl From<Duration> for ScheduleTime {
+    fn from(delay: Duration) -> Self {
+        Self::In(delay)
+    }
+}
+
+impl From<SystemTime> for ScheduleTime {
+    fn from(time: SystemTime) -> Self {
+        Self::at(time)
+    }
+}
+
 /// A delivery or expiry time that is not in Unix milliseconds. Each variant has the name of its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WrongTime {

@@ -140,6 +140,12 @@ impl Default for TopicOptions {
 }
 
 impl TopicOptions {
+    /// The options of a key-value store: a key index and compaction. Such a topic supports every call of
+    /// [`Keys`](crate::Keys), also expiring keys, locks and timers.
+    pub fn store() -> Self {
+        Self { key_index: true, cleanup: Cleanup::Compact, ..Self::default() }
+    }
+
     /// The replicas that the topic gets in a cluster without a default.
     pub(crate) fn expected_replicas(&self) -> u32 {
         if self.replicas == 0 { REPLICAS_DEFAULT } else { self.replicas }

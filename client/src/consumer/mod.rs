@@ -18,6 +18,7 @@
 // | `selection` | the filter and the choice of replica (pure) |
 // | `filter_check` | the warning about a filter's header that no record has |
 // | `bounds`, `backlog` | the offsets that partitions hold now; whether a reader has caught up with them |
+// | `gaps` | whether compaction may have removed a tombstone before a reader got it (pure) |
 // | `span`, `lookup` | the records at fixed offsets; the record at an offset, and the newest records |
 
 pub(crate) mod backlog;
@@ -26,6 +27,7 @@ mod builder;
 mod core;
 pub(crate) mod fetch_budget;
 mod filter_check;
+pub(crate) mod gaps;
 mod growth;
 mod inbox;
 mod log_start;

@@ -31,6 +31,16 @@ pub enum KeyError {
         /// What is wrong with the record.
         reason: String,
     },
+    /// The keys of a list or a watch have outgrown [its limit](crate::KeyList::memory_bytes).
+    #[error(
+        "{keys} matching keys take more than {limit} bytes; use a longer prefix, list in pages, or raise memory_bytes"
+    )]
+    TooLarge {
+        /// The keys that had matched so far.
+        keys: usize,
+        /// The limit, in bytes.
+        limit: usize,
+    },
 }
 
 impl KeyError {
@@ -49,7 +59,7 @@ impl KeyError {
         match self {
             Self::Mismatch { .. } => Some(Reason::ConditionFailed),
             Self::Unknown(error) | Self::Failed(error) => error.reason(),
-            Self::Decode { .. } => None,
+            Self::Decode { .. } | Self::TooLarge { .. } => None,
         }
     }
 
@@ -58,7 +68,7 @@ impl KeyError {
         match self {
             Self::Mismatch { .. } => Refusal::new(Reason::ConditionFailed, "a condition does not hold"),
             Self::Unknown(error) | Self::Failed(error) => error.clone().into_refusal(),
-            Self::Decode { .. } => Refusal::new(Reason::InvalidArgument, self.to_string()),
+            Self::Decode { .. } | Self::TooLarge { .. } => Refusal::new(Reason::InvalidArgument, self.to_string()),
         }
     }
 }

@@ -8,6 +8,8 @@
 // | `gather` | joins concurrent calls into requests |
 // | `read`, `history` | a key's last record; its pages |
 // | `write`, `producers` | a conditional publish; the producer ids that make its retries safe |
+// | `put` | put, delete, schedule and cancel |
+// | `prefix` | lists and watches, which read the log |
 // | `update`, `lock` | optimistic updates and locks, built on the public calls |
 //
 // Each call runs its own retries, in its caller's task. A partition's task only sends each attempt once.
@@ -16,7 +18,9 @@ mod gather;
 mod history;
 mod leader;
 mod lock;
+mod prefix;
 mod producers;
+mod put;
 mod read;
 mod retry;
 mod topics;
@@ -31,6 +35,8 @@ use bytes::Bytes;
 pub use self::{
     history::{History, HistoryPage},
     lock::{HolderWatch, Lock, LockBuilder, LockError, LockHolder},
+    prefix::{KeyEvent, KeyList, KeyPage, KeyWatch, WatchPosition},
+    put::KeyWrite,
     update::{Update, UpdateError},
     write::Idempotency,
 };
@@ -55,10 +61,10 @@ use crate::{
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::KeyError> {
-/// use busbar_client::{Condition, KeyError, Record};
+/// use busbar_client::KeyError;
 ///
 /// let seats = client.keys("seats");
-/// match seats.publish_if([Record::new("ada").key("12A")], [Condition::absent("12A")]).await {
+/// match seats.put("12A", "ada").if_absent().await {
 ///     Ok(version) => println!("booked at version {version}"),
 ///     Err(KeyError::Mismatch { .. }) => println!("the seat is taken"),
 ///     Err(error) => return Err(error),
@@ -81,7 +87,7 @@ impl Keys {
         &self.topic
     }
 
-    /// The key's last record, or `None` if the key is absent. The record's delay and expiry are ignored. Cancel safe.
+    /// The key's last record, or `None` if the key is absent. The record's delay and `ttl` are ignored. Cancel safe.
     ///
     /// ```no_run
     /// # async fn example(seats: busbar_client::Keys) -> Result<(), busbar_client::KeyError> {
@@ -107,8 +113,8 @@ impl Keys {
         read::version(self, key).await.map_err(KeyError::Failed)
     }
 
-    /// Stores all records if all conditions hold, and otherwise none. Returns the version of the last record. Without a
-    /// condition, it is a put. However often the client has to send the records, they are stored once.
+    /// Stores all records if all conditions hold, and otherwise none. Returns the version of the last record.
+    /// However often the client has to send the records, they are stored once.
     ///
     /// Each record needs a key, and the records must fit into one batch. There may be up to 16 conditions, also on keys
     /// that are not written. All keys must be in one partition. Of the policies only rate limits and storage quotas

@@ -78,6 +78,12 @@ pub(super) fn version(keys: &Keys, key: Bytes) -> BoxFuture<'_, Result<Option<Ve
     })
 }
 
+/// The topic and its incarnation, as the leader of the key's partition reports it.
+pub(super) async fn incarnation(keys: &Keys, key: &Bytes) -> Result<(Arc<Topic>, u64), ClientError> {
+    let (topic, found) = look_up(keys, key, true).await?;
+    Ok((topic, found.incarnation))
+}
+
 async fn look_up(keys: &Keys, key: &Bytes, versions_only: bool) -> Result<(Arc<Topic>, Found), ClientError> {
     let mut retry = Retry::new(keys, "read a key");
     loop {

@@ -4,12 +4,10 @@
 // |---|---|
 // | `entries` | the current record of each key (pure) |
 // | `shared` | the tasks that apply records and catch up |
-// | `gaps` | whether compaction may have removed a tombstone before the table read it (pure) |
 // | `changes` | the queue of each reader of the changes |
 
 mod changes;
 mod entries;
-mod gaps;
 mod shared;
 
 use std::{fmt, sync::Arc};
@@ -18,11 +16,11 @@ use busbar_proto::batch::FlatRecord;
 use futures::future::BoxFuture;
 
 pub use self::changes::TableChanges;
-use self::{changes::Feed, entries::Entries, gaps::Horizons, shared::Shared};
+use self::{changes::Feed, entries::Entries, shared::Shared};
 use crate::{
     admin::Admin,
     cluster::staleness::Staleness,
-    consumer::{ConsumedRecord, ConsumerBuilder, OnLoss},
+    consumer::{ConsumedRecord, ConsumerBuilder, OnLoss, gaps::Horizons},
     error::{ClientError, ConsumeError, TableError},
     runtime::task::{Kind, Tasks},
 };

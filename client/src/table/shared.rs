@@ -15,16 +15,13 @@ use busbar_proto::Reason;
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
-use super::{
-    changes::Feed,
-    entries::Entries,
-    gaps::{Gaps, Horizons, Ranges},
-};
+use super::{changes::Feed, entries::Entries};
 use crate::{
     consumer::{
         ConsumedRecord, Consumer, ConsumerBuilder, Core,
         backlog::{Ends, RECORDS_PER_CHECK},
         bounds::{self, SpanEnd},
+        gaps::{Gaps, Horizons, Ranges},
     },
     error::{ConsumeError, TableError},
     runtime::task::Tasks,

@@ -1,4 +1,4 @@
-//! Tells whether a table may have missed a tombstone, because compaction removed it first. Pure.
+//! Tells whether a table or a watch of keys may have missed a tombstone, because compaction removed it first. Pure.
 //!
 //! A *gap* is a range of offsets from which the table got no record, after it had got one from that partition. Most gaps
 //! are harmless: they are superseded records, or the markers of transactions. Compaction removes a tombstone only below
@@ -11,18 +11,18 @@ use std::{collections::BTreeMap, ops::Range};
 use busbar_proto::v1::{DescribeTopicResponse, TombstoneHorizon};
 
 /// By partition, from the start of the first gap to the end of the last.
-pub(super) type Ranges = BTreeMap<u32, Range<u64>>;
+pub(crate) type Ranges = BTreeMap<u32, Range<u64>>;
 
 /// A topic's horizons at one time.
 #[derive(Debug, Default)]
-pub(super) struct Horizons {
+pub(crate) struct Horizons {
     by_partition: BTreeMap<u32, TombstoneHorizon>,
     /// By the wall clock, which also runs while the machine is suspended.
     seen_ms: i64,
 }
 
 impl Horizons {
-    pub(super) fn of(topic: &DescribeTopicResponse, seen_ms: i64) -> Self {
+    pub(crate) fn of(topic: &DescribeTopicResponse, seen_ms: i64) -> Self {
         let horizons = topic.partitions.iter().filter_map(|state| Some((state.partition, state.tombstone_horizon?)));
         Self { by_partition: horizons.collect(), seen_ms }
     }
@@ -37,28 +37,28 @@ impl Horizons {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Gaps {
+pub(crate) struct Gaps {
     /// The horizons when the load began. Older ones only cause a needless load.
-    pub(super) first_horizons: Horizons,
+    pub(crate) first_horizons: Horizons,
     /// The next offset of each partition that has given a record.
     next: BTreeMap<u32, u64>,
-    pub(super) unchecked: Ranges,
+    pub(crate) unchecked: Ranges,
 }
 
 impl Gaps {
-    pub(super) fn new(first_horizons: Horizons) -> Self {
+    pub(crate) fn new(first_horizons: Horizons) -> Self {
         Self { first_horizons, ..Self::default() }
     }
 
     /// Returns whether the record follows a gap.
-    pub(super) fn note_record(&mut self, partition: u32, offset: u64) -> bool {
+    pub(crate) fn note_record(&mut self, partition: u32, offset: u64) -> bool {
         let follows_gap = self.note_position(partition, offset);
         self.next.insert(partition, offset + 1);
         follows_gap
     }
 
     /// Returns whether the position has passed a gap.
-    pub(super) fn note_position(&mut self, partition: u32, position: u64) -> bool {
+    pub(crate) fn note_position(&mut self, partition: u32, position: u64) -> bool {
         let Some(next) = self.next.get_mut(&partition).filter(|next| **next < position) else { return false };
         self.unchecked.entry(partition).or_insert(*next..position).end = position;
         *next = position;
@@ -66,7 +66,7 @@ impl Gaps {
     }
 
     /// Whether `gaps` can't have held a tombstone. The `horizons` must have been looked up after the gaps were noted.
-    pub(super) fn check(&mut self, gaps: &Ranges, horizons: &Horizons) -> bool {
+    pub(crate) fn check(&mut self, gaps: &Ranges, horizons: &Horizons) -> bool {
         for (partition, gap) in gaps {
             if gap.start < horizons.removed_below(*partition, &self.first_horizons) {
                 return false;
