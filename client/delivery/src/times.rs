@@ -8,11 +8,16 @@
 //!
 //! Invariants: a malformed header is treated as absent; the last header of a name wins.
 
+use std::time::Duration;
+
 use busbar_proto::batch::RecordView;
 
 pub const DELIVER_AT: &str = "busbar-deliver-at";
 pub const EXPIRES_AT: &str = "busbar-expires-at";
 pub const KEY_EXPIRES_AT: &str = "busbar-key-expires-at";
+
+/// A queue's leader sends a timer only after a check that began at most this long before the request arrived.
+pub const LEASED_TIMER_CHECK_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// The delivery and expiry times in a record's headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

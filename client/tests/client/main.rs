@@ -65,6 +65,7 @@ mod proxy;
 mod publish_once;
 mod queue_commits;
 mod queue_outage;
+mod queue_timers;
 mod racks;
 mod readme;
 mod removed_records;

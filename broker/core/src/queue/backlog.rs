@@ -4,8 +4,10 @@
 //! A record with a future delivery time waits in the log, in a delayed range of offsets. The *window* is the user's
 //! optional limit on jobs.
 //!
-//! Invariant: no record is finished in silence. One that expires or that retention removes is counted in `totals`, and
-//! the caller counts the timers that were replaced.
+//! Invariants:
+//! - no record is finished in silence. One that expires or that retention removes is counted in `totals`, and the caller
+//!   counts the timers that were replaced;
+//! - a timer is checked before each lease, and before it expires.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +17,7 @@ use std::{
 
 use busbar_delivery::{
     queue_state::{Removed, SavedQueue},
-    window::{Clock, Expired, TIMER_CHECK_INTERVAL, TIMER_CHECK_VALIDITY},
+    window::{Clock, Expired},
 };
 use busbar_machine::group::{Committed, queue::Totals};
 use busbar_planted::{Bug, planted};
@@ -28,11 +30,10 @@ use super::{
     jobs::{Jobs, Pick},
     saver::{Saver, Snapshot, Source, Version},
     settings::PartitionSettings,
+    sweep::Sweep,
 };
 
 const READ_RECORDS: usize = 500;
-/// How many of the jobs that are leased next have their timers checked again together.
-const RECHECKED_JOBS: usize = 256;
 
 /// The records that are not done, by what they wait for. The others wait for a worker or for their key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,6 +65,7 @@ pub(crate) struct Backlog {
     pub(super) jobs: Jobs,
     intake: Intake,
     saver: Saver,
+    sweep: Sweep,
     /// The unfinished records that retention has removed, for `busbar why`.
     removed: Removed,
     /// The jobs that the node's memory allows.
@@ -101,6 +103,7 @@ impl Backlog {
             intake: Intake::new(delayed, &jobs, clock.now),
             jobs,
             saver: Saver::new(committed.state.len()),
+            sweep: Sweep::new(clock.now),
             removed,
             jobs_max: usize::MAX,
             share: usize::MAX,
@@ -188,6 +191,7 @@ impl Backlog {
     /// missing one by one.
     pub(super) fn recheck_from(&mut self, offset: Offset) {
         self.recheck_from.get_or_insert(offset);
+        self.sweep.restart(offset, &self.jobs);
     }
 
     fn finish_compacted(&mut self, chunk: &Chunk) {
@@ -220,8 +224,6 @@ impl Backlog {
                     let is_exhausted = false;
                     self.give_up(offset, batch.reason.clone(), is_exhausted, clock);
                 }
-                // A cancelled timer must not become a dead letter, so its check comes before its expiry.
-                None if job.unchecked_timer().is_some() => {}
                 None if job.is_expired(clock) => _ = self.expire(offset, clock),
                 None => {}
             }
@@ -229,49 +231,34 @@ impl Backlog {
     }
 
     /// The timers that wait for [`Self::timer_checked`].
-    ///
-    /// A checked timer keeps its place among the new jobs, and the first of these are checked again while the queue
-    /// `has_workers`. A cancelled timer must not become a dead letter, so an expiry needs a valid check too.
-    pub(crate) fn timers_to_check(&self, has_workers: bool, clock: &Clock) -> impl Iterator<Item = (Offset, Timer)> {
-        let is_first_due = self.first_checked_timer().is_some_and(|(job, checked_at)| {
-            checked_at + TIMER_CHECK_INTERVAL <= clock.now && (has_workers || job.is_expired(clock))
-        });
-        let index = self.jobs.index();
-        let rechecked = index.new.iter().take(if is_first_due { RECHECKED_JOBS } else { 0 });
-        rechecked.chain(index.unchecked.iter()).filter_map(|offset| Some((offset, self.jobs.get(offset)?.timer()?)))
+    pub(crate) fn timers_to_check(&self) -> impl Iterator<Item = (Offset, Timer)> {
+        let unchecked = &self.jobs.index().unchecked;
+        let swept = self.sweep.pending().filter(|offset| !unchecked.contains(*offset));
+        swept.chain(unchecked.iter()).filter_map(|offset| Some((offset, self.jobs.get(offset)?.timer()?)))
     }
 
-    /// The next new job and the time of its last check, if it is a timer.
-    fn first_checked_timer(&self) -> Option<(&Job, Instant)> {
-        let job = self.jobs.get(self.jobs.first(Pick::New)?)?;
-        Some((job, job.timer()?.checked_at?))
+    /// Whether a timer waits only for its check to be leased.
+    pub(crate) fn has_unchecked_timers(&self) -> bool {
+        self.jobs.index().unchecked.first().is_some()
     }
 
-    /// When the next new job should be checked again, if it is a timer.
-    pub(crate) fn recheck_timers_at(&self) -> Option<Instant> {
-        self.first_checked_timer().map(|(_, checked_at)| checked_at + TIMER_CHECK_INTERVAL)
-    }
-
-    /// Whether the next new job is a timer whose check is too old for a lease.
-    pub(crate) fn awaits_timer_check(&self, now: Instant) -> bool {
-        self.first_checked_timer().is_some_and(|(_, checked_at)| checked_at + TIMER_CHECK_VALIDITY <= now)
+    /// Has the next of the waiting timers checked again, if a record may have cancelled them. The log ends at `end`.
+    pub(crate) fn sweep_timers(&mut self, end: Offset, now: Instant) {
+        self.sweep.advance(end, &self.jobs, now);
     }
 
     /// Lets a timer be leased if it `is_last` of its key, and otherwise finishes it. Returns whether it is finished.
-    pub(crate) fn timer_checked(&mut self, offset: Offset, is_last: bool, now: Instant) -> bool {
-        let index = self.jobs.index();
-        if !index.unchecked.contains(offset) && !index.new.contains(offset) {
-            return false;
-        }
+    pub(crate) fn timer_checked(&mut self, offset: Offset, is_last: bool, began_at: Instant, clock: &Clock) -> bool {
+        self.sweep.checked(offset);
+        // A worker may have started a leased timer, and must be able to settle it.
+        let Some(job) = self.jobs.get(offset).filter(|job| job.is_waiting()) else { return false };
 
-        if is_last {
-            self.jobs.update(offset, |job| {
-                if let Some(timer) = job.record.as_mut().and_then(|record| record.timer.as_mut()) {
-                    timer.checked_at = Some(now);
-                }
-            });
-        } else {
+        if !is_last {
             self.jobs.finish(offset);
+        } else if matches!(job.phase, Phase::Due { .. }) && job.is_expired(clock) {
+            self.end_expired(offset, clock);
+        } else {
+            self.jobs.update(offset, |job| job.set_timer_check(Some(began_at)));
         }
         !is_last
     }
@@ -280,7 +267,7 @@ impl Backlog {
     pub(super) fn tick(&mut self, clock: &Clock) {
         self.jobs.wake(clock);
         while let Some(offset) = self.jobs.first(Pick::New) {
-            let has_expired = !self.awaits_timer_check(clock.now) && self.expire(offset, clock);
+            let has_expired = self.expire(offset, clock);
             if !has_expired {
                 break;
             }
@@ -305,13 +292,24 @@ impl Backlog {
         self.saver.has_room_for_lease(&self.jobs, is_untried).then_some(offset)
     }
 
-    /// Drops a job or gives it up, if it has expired. Returns whether it has.
+    /// Takes a job out of line if it has expired. Returns whether it has.
     pub(super) fn expire(&mut self, offset: Offset, clock: &Clock) -> bool {
         let Some(job) = self.jobs.get(offset).filter(|job| job.is_expired(clock)) else { return false };
+        if job.timer().is_some() {
+            // A cancelled timer must not become a dead letter, so `timer_checked` ends the job.
+            self.jobs.update(offset, |job| job.set_timer_check(None));
+        } else {
+            self.end_expired(offset, clock);
+        }
+        true
+    }
+
+    /// Drops an expired job, or gives it up.
+    fn end_expired(&mut self, offset: Offset, clock: &Clock) {
+        let Some(job) = self.jobs.get(offset) else { return };
         if job.is_duplicate || self.settings.expired == Expired::Drop {
             self.totals.dropped += u64::from(!job.is_duplicate);
-            self.jobs.finish(offset);
-            return true;
+            return self.jobs.finish(offset);
         }
 
         let reason = match job.last_failure() {
@@ -321,7 +319,6 @@ impl Backlog {
 
         let is_exhausted = false;
         self.give_up(offset, reason, is_exhausted, clock);
-        true
     }
 
     pub(super) fn give_up(&mut self, offset: Offset, reason: Arc<str>, is_exhausted: bool, clock: &Clock) {

@@ -93,11 +93,19 @@ pub(crate) struct Batches {
     pub(crate) replica: Arc<Replica>,
     budget: Arc<Semaphore>,
     cache: Mutex<Cache>,
+    /// The partition is one of a queue's replay topic. A replay is wanted whatever has happened to its key, so it is no
+    /// timer.
+    pub(crate) has_replays: bool,
 }
 
 impl Batches {
     pub(crate) fn new(replica: Arc<Replica>, budget: Arc<Semaphore>) -> Self {
-        Self { replica, budget, cache: Mutex::default() }
+        Self { replica, budget, cache: Mutex::default(), has_replays: false }
+    }
+
+    pub(crate) fn has_timers(&self) -> bool {
+        let config = self.replica.config();
+        config.key_index && config.cleanup.compacts() && !self.has_replays
     }
 
     /// The offset up to which the log can be read now.
@@ -188,8 +196,7 @@ impl Batches {
     /// Reads the keys and times of at most `limit` records. Cancel safe.
     pub(crate) async fn scan(&self, from: Offset, limit: usize, isolation: Isolation) -> Result<Chunk, Refusal> {
         let (batches, next) = self.read(from, isolation, limit).await?;
-        let config = self.replica.config();
-        let has_timers = config.key_index && config.cleanup.compacts();
+        let has_timers = self.has_timers();
         let mut records: Vec<Scanned> = Vec::new();
         for batch in &batches {
             let header = batch.header;

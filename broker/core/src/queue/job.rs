@@ -40,8 +40,8 @@ pub(super) struct Record {
 pub(crate) struct Timer {
     pub(crate) key: KeyHash,
     pub(super) is_tombstone: bool,
-    /// When the timer was last found to be its key's last record.
-    pub(super) checked_at: Option<Instant>,
+    /// When the check began that last found the timer to be its key's last record. Each delivery needs a new one.
+    pub(crate) checked_at: Option<Instant>,
 }
 
 impl Timer {
@@ -256,12 +256,17 @@ impl Job {
         SavedJob { attempts, losses: self.losses, is_suspect: self.is_suspect, first_ms: self.first_ms, holder, stage }
     }
 
-    /// The job's timer, until its first lease.
     pub(super) fn timer(&self) -> Option<Timer> {
-        self.record.as_ref()?.timer.as_deref().copied().filter(|_| !self.is_tried)
+        self.record.as_ref()?.timer.as_deref().copied()
     }
 
-    /// The job's timer, until its first check.
+    pub(super) fn set_timer_check(&mut self, checked_at: Option<Instant>) {
+        if let Some(timer) = self.record.as_mut().and_then(|record| record.timer.as_mut()) {
+            timer.checked_at = checked_at;
+        }
+    }
+
+    /// The job's timer, until it is checked for its next delivery.
     pub(super) fn unchecked_timer(&self) -> Option<Timer> {
         self.timer().filter(|timer| timer.checked_at.is_none())
     }
@@ -281,6 +286,11 @@ impl Job {
 
     pub(super) fn lessee(&self) -> Option<&Lessee> {
         self.lease()?.lessee.as_ref()
+    }
+
+    /// Whether the job is neither leased nor given up.
+    pub(super) fn is_waiting(&self) -> bool {
+        !matches!(self.phase, Phase::Leased(_) | Phase::GivenUp { .. })
     }
 
     pub(super) fn is_given_up(&self) -> bool {

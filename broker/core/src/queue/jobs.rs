@@ -46,7 +46,7 @@ pub(super) enum Pick {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) new: DenseSet<Offset>,
-    /// The timers that wait only for their first check.
+    /// The timers that wait only for the check before their next delivery.
     pub(super) unchecked: DenseSet<Offset>,
     handed_back: BTreeSet<Offset>,
     redeliveries: BTreeSet<(u64, Offset)>,
@@ -354,7 +354,10 @@ impl Jobs {
     fn make_due(&mut self, offset: Offset) {
         self.counter += 1;
         let turn = self.counter;
-        self.update(offset, |job| job.phase = Phase::Due { turn });
+        self.update(offset, |job| {
+            job.phase = Phase::Due { turn };
+            job.set_timer_check(None);
+        });
     }
 
     /// Lets a job that was released without a delay keep its place, unless the job has failed before. Workers lease

@@ -10,6 +10,7 @@
 //! | `intake` | which records to read next, and the delayed ones that wait in the log (pure) |
 //! | `saver` | turns the jobs into commits, and back (pure) |
 //! | `backlog` | those three together: all that outlasts a leader (pure) |
+//! | `sweep` | which waiting timers to check again (pure) |
 //! | `gate` | which kind of job may be leased now: breaker, retry budget, canary and injected faults (pure) |
 //! | `outage` | which failures count during an outage |
 //! | `partition` | leases and settlements (pure) |
@@ -39,6 +40,7 @@ mod saver;
 pub mod settings;
 mod state;
 mod suspects;
+mod sweep;
 mod table;
 #[cfg(test)]
 mod tests;

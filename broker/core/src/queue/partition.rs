@@ -168,7 +168,6 @@ impl QueuePartition {
             let mut offer = self.offer(redelivery_kind);
             let can_run_alone = room.takes_suspect && leases.records.is_empty() && workers.is_idle(want.worker);
             offer.suspect &= can_run_alone;
-            offer.new = offer.new && !self.backlog.awaits_timer_check(clock.now);
 
             let Some(pick) = self.gate.pick(offer, want, workers, clock.now) else { break };
             let job_kind = if pick == Pick::Redelivery { redelivery_kind } else { pick };
@@ -198,6 +197,7 @@ impl QueuePartition {
             self.gate.count_for_budget(is_first_lease, clock.now);
 
             leases.bytes = bytes;
+            leases.timers.extend(job.timer().map(|timer| (offset, timer)));
             risky += usize::from(job.is_risky());
             let is_alone = pick == Pick::Suspect;
             if is_alone {
@@ -259,6 +259,7 @@ impl QueuePartition {
             job.attempts = job.attempts.saturating_add(1);
             job.deliveries = job.deliveries.saturating_add(1);
             job.is_tried = true;
+            job.set_timer_check(None);
             job.is_delay_drawn = false;
             if job.first_ms == 0 {
                 job.first_ms = clock.unix_ms;
@@ -620,8 +621,8 @@ impl QueuePartition {
         jobs.index().leases.iter().filter_map(|(_, offset)| Some((offset, jobs.get(offset)?)))
     }
 
-    /// Takes back a leased record that the log no longer has. Below `log_start`, [`Backlog::truncate`] will count it.
-    /// Otherwise compaction has replaced it.
+    /// Takes back a leased record that must not be sent. Below `log_start`, [`Backlog::truncate`] will count it.
+    /// Otherwise a later record of its key has replaced it: compaction has removed it, or it is a timer.
     pub(super) fn remove_missing(&mut self, offset: Offset, log_start: Offset, workers: &mut Workers, clock: &Clock) {
         let Some(job) = self.backlog.jobs.get(offset).filter(|job| job.lease().is_some()) else { return };
         if offset < log_start {

@@ -11,7 +11,7 @@ use busbar_machine::group::PartitionKey;
 use busbar_proto::{Offset, TopicId};
 use tokio::time::Instant;
 
-use super::{Handle, Version, settings::Rules};
+use super::{Handle, Timer, Version, settings::Rules};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkerKind {
@@ -110,6 +110,8 @@ pub(super) struct Room {
 pub(crate) struct Leases {
     /// In offset order.
     pub(crate) records: Vec<LeasedRecord>,
+    /// The records that are timers, with their checks before this lease.
+    pub(crate) timers: Vec<(Offset, Timer)>,
     pub(super) bytes: usize,
     /// Set if the only record is delivered alone, because it may have crashed a worker: a token for this delivery.
     pub(crate) isolation: Option<u64>,

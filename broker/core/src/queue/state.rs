@@ -367,9 +367,6 @@ impl QueueState {
         for (key, rules) in &want.partitions {
             let Some(slot) = self.slots.get_mut(key) else { return receiver };
             slot.partition.iter_mut().for_each(|partition| partition.follow(rules));
-            if slot.partition.as_ref().is_some_and(|partition| partition.backlog.awaits_timer_check(clock.now)) {
-                slot.handle.wake.notify_one();
-            }
         }
 
         let grants = serve(&mut self.slots, &mut self.workers, &mut self.debts, &want, clock);

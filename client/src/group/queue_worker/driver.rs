@@ -7,7 +7,8 @@
 //! With priorities, each rank has its own calls, as if it had its own leaders. A rank counts as empty only while long
 //! polls wait at all its leaders, so that a new urgent record arrives at once.
 //!
-//! While records wait in the worker, the driver asks their leaders for the log starts, so that a trim reaches them.
+//! While records wait in the worker, the driver asks their leaders for the log starts, so that a trim reaches them. It
+//! also asks the key index about the timers among them, so that a cancel does.
 //!
 //! Invariants: each leader has at most one call that leases for a rank. A long poll carries no settlement, because the
 //! settlement would be confirmed only when the poll ends.
@@ -18,8 +19,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::breaker::Admission;
-use busbar_proto::{NodeId, PartitionId, Reason, backoff::Backoff, ops};
+use busbar_delivery::{breaker::Admission, window::TIMER_CHECK_VALIDITY};
+use busbar_proto::{NodeId, PartitionId, Reason, TopicId, backoff::Backoff, derived::ReplayTopic, ops};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::Instant;
 
@@ -27,10 +28,12 @@ use super::{
     QueueWorker,
     demand::HORIZON,
     state::{Pending, Renewal, State},
+    timer::Timer,
 };
 use crate::{
     cluster::watch::TopicWatch,
     error::ClientError,
+    keys,
     queue::{
         LeasedRecord, Settle, Settled,
         exchange::{self, HEDGE_DELAY, PartitionKey, RESPONSE_TIMEOUT},
@@ -70,6 +73,8 @@ enum Event {
     Settled(Option<NodeId>, Vec<Pending>, Results),
     Renewed(Vec<Renewal>, Results),
     LogStarts(Result<BTreeMap<PartitionKey, u64>, ClientError>),
+    /// A check of timers has ended: their partition and offsets, when it began, and the versions of their keys.
+    TimersChecked(PartitionKey, Vec<u64>, Instant, Result<Vec<Option<u64>>, String>),
     Announced(Option<ClientError>),
 }
 
@@ -127,6 +132,10 @@ pub(super) struct Driver {
     /// acknowledgement, under key order or a window.
     has_backlog: bool,
     log_starts_due: Instant,
+    /// The partitions with a running check of timers.
+    checking_timers: BTreeSet<PartitionKey>,
+    /// The checks of timers that have failed in a row.
+    timer_failures: u32,
     calls: FuturesUnordered<BoxFuture<'static, Event>>,
     wake_at: Instant,
 }
@@ -152,6 +161,8 @@ impl Driver {
             settling: BTreeSet::new(),
             has_backlog: false,
             log_starts_due: now,
+            checking_timers: BTreeSet::new(),
+            timer_failures: 0,
             calls: FuturesUnordered::new(),
             wake_at: now,
         }
@@ -196,6 +207,7 @@ impl Driver {
         let is_buffer_empty = release_at.is_none();
         let (renewals, renew_at) = state.renewals(now);
         self.ask_for_log_starts(&state, now);
+        self.check_timers(&state, now);
 
         let settlements = std::mem::take(&mut state.unsent);
         let mut unsent = self.group_by_leader(settlements);
@@ -311,6 +323,63 @@ impl Driver {
             }
         }
         self.wake_by([self.log_starts_due], now);
+    }
+
+    /// Asks the key index about the unstarted timers whose checks are getting old.
+    fn check_timers(&mut self, state: &State, now: Instant) {
+        let (due, next_at) = state.timers_to_check(now);
+        self.wake_by(next_at, now);
+
+        for (key, timers) in due {
+            if !self.checking_timers.insert(key) {
+                continue;
+            }
+            let (offsets, timer_keys): (Vec<u64>, Vec<_>) = timers.into_iter().unzip();
+            let versions = keys::versions(&self.worker.member.cluster, key.0, key.1, timer_keys);
+            self.calls.push(Box::pin(async move {
+                // A later response would let no timer start.
+                let versions = match crate::time::timeout(TIMER_CHECK_VALIDITY, versions).await {
+                    Ok(versions) => versions.map(|versions| versions.offsets).map_err(|error| error.to_string()),
+                    Err(_) => Err("the key index has not responded within a second".to_owned()),
+                };
+                Event::TimersChecked(key, offsets, now, versions)
+            }));
+        }
+    }
+
+    /// Applies a check to the timers at `offsets`, which are sorted. After a failure they go back to their leader, so
+    /// that they hold up no other record.
+    fn timers_checked(
+        &mut self,
+        key: PartitionKey,
+        offsets: &[u64],
+        asked_at: Instant,
+        versions: &Result<Vec<Option<u64>>, String>,
+    ) {
+        self.checking_timers.remove(&key);
+        self.timer_failures = if versions.is_ok() { 0 } else { self.timer_failures.saturating_add(1) };
+        if let Err(error) = versions
+            && self.timer_failures.is_power_of_two()
+        {
+            tracing::warn!(queue = self.worker.queue.name(), %error, "timers are late: they wait for the key index");
+        }
+
+        let apply = |offset: u64, timer: &mut Timer| {
+            let Ok(index) = offsets.binary_search(&offset) else { return };
+            match versions.as_ref().ok().and_then(|versions| versions.get(index)) {
+                Some(version) => timer.checked(offset, *version, asked_at),
+                None => timer.check_failed(),
+            }
+        };
+        self.worker.state.lock().update_timers(key, apply, self.worker.now());
+        self.worker.member.inbox.wake();
+    }
+
+    /// The topics in which a scheduled record is a timer. A replay is wanted, whatever has happened to its key.
+    fn topics_with_timers(&self) -> BTreeSet<TopicId> {
+        let has_replays = |topic: &TopicWatch| ReplayTopic::origin_for(&topic.name, self.worker.queue.name()).is_some();
+        let with_timers = self.topics.iter().filter(|topic| topic.view().has_timers() && !has_replays(topic));
+        with_timers.map(|topic| topic.view().id).collect()
     }
 
     /// Lets the environment lengthen an interval, unless a topic is missing: only polling finds a topic that is created
@@ -553,9 +622,16 @@ impl Driver {
         match event {
             Event::Leased(route, settled, records, error) => {
                 self.has_backlog = records.len() >= BACKLOG_RECORDS_MIN;
+                let call = self.leaders.get(&route).and_then(|leader| leader.call.as_ref());
+                let asked_at = call.map_or(now, |call| call.started);
                 self.leased(route, &settled, records.len(), error, now);
                 if !records.is_empty() {
-                    let has_declined = worker.state.lock().arrive(records, route.0, now);
+                    let with_timers = self.topics_with_timers();
+                    let timer_of = |leased: &LeasedRecord| {
+                        let may_be_timer = with_timers.contains(&leased.receipt.topic);
+                        if may_be_timer { Timer::of(&leased.record, asked_at, now) } else { None }
+                    };
+                    let has_declined = worker.state.lock().arrive(records, timer_of, route.0, now);
                     // The worker gave back a record that must be handled alone. The leader would offer it again at
                     // once.
                     if has_declined && let Some(leader) = self.leaders.get_mut(&route) {
@@ -573,6 +649,9 @@ impl Driver {
                     let result = result.inspect_err(|error| tracing::warn!(%error, "a lease was not extended"));
                     worker.state.lock().renewed(renewal, result.ok(), now);
                 }
+            }
+            Event::TimersChecked(key, offsets, asked_at, versions) => {
+                self.timers_checked(key, &offsets, asked_at, &versions);
             }
             Event::Announced(None) => {}
             Event::Announced(Some(error)) => tracing::debug!(%error, "a leader has not noted the worker"),

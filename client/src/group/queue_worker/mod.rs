@@ -8,6 +8,7 @@
 //! | `driver` | task: the calls that settle and lease |
 //! | `outage` | logs that leaders do not respond |
 //! | `state`, `demand` | the leases; how many to ask for (pure) |
+//! | `timer` | how long a leased timer may start (pure) |
 
 mod demand;
 mod driver;
@@ -15,6 +16,7 @@ pub(super) mod options;
 mod outage;
 pub(super) mod session;
 mod state;
+mod timer;
 
 use std::{
     collections::BTreeSet,
@@ -372,15 +374,15 @@ impl Lease {
 
     pub(super) fn set_unstarted(&self, is_unstarted: bool) {
         let mut state = self.worker.state.lock();
-        // The driver has a timer for the log starts only while a record is unstarted.
-        if is_unstarted && !state.has_unstarted() {
+        // The driver plans its requests for log starts and its checks of timers only for unstarted records.
+        if is_unstarted && (!state.has_unstarted() || state.holds_timer(self.id)) {
             self.worker.wake_driver.notify_one();
         }
         state.set_unstarted(self.id, is_unstarted);
     }
 
     pub(super) fn is_removed(&self) -> bool {
-        self.worker.state.lock().is_removed(self.id)
+        self.worker.state.lock().is_removed(self.id, self.worker.now())
     }
 
     /// When the worker must assume that the lease has ended; `None` once the record is settled.

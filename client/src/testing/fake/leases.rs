@@ -104,16 +104,12 @@ impl Leases {
         self.next = self.next.max(log.start);
         let first_new = self.next;
         self.read_new_jobs(log, clock);
-        if has_timers {
-            self.finish_replaced_timers(first_new, clock);
-        }
 
         for offset in self.unavailable.take_due(clock.now) {
             self.jobs.entry(offset.get()).and_modify(|job| job.phase = Phase::Ready);
         }
 
-        let mut dropped_offsets = Vec::new();
-        for (&offset, job) in &mut self.jobs {
+        for job in self.jobs.values_mut() {
             match job.phase {
                 Phase::Leased { until } if until <= clock.now => {
                     self.unavailable.forget(job.record.offset);
@@ -122,7 +118,13 @@ impl Leases {
                 Phase::Delayed { until } if until <= clock.now => job.phase = Phase::Ready,
                 _ => {}
             }
+        }
+        if has_timers {
+            self.finish_replaced_timers(first_new);
+        }
 
+        let mut dropped_offsets = Vec::new();
+        for (&offset, job) in &mut self.jobs {
             let is_waiting = matches!(job.phase, Phase::Ready | Phase::Delayed { .. });
             if offset < log.start && !matches!(job.phase, Phase::Leased { .. }) {
                 self.unavailable.forget(job.record.offset);
@@ -142,16 +144,20 @@ impl Leases {
         }
     }
 
-    /// Checks the due timers that were never leased. The jobs from `first_new` on have just been read.
-    fn finish_replaced_timers(&mut self, first_new: u64, clock: &Clock) {
+    /// Checks the timers that are neither leased nor given up. The jobs from `first_new` on have just been read.
+    fn finish_replaced_timers(&mut self, first_new: u64) {
         let new_keys = self.jobs.range(first_new..).filter_map(|(at, job)| Some((job.record.key.clone()?, *at)));
         self.last_of_key.extend(new_keys);
 
         self.jobs.retain(|offset, job| {
-            let is_due =
-                job.phase == Phase::Ready || matches!(job.phase, Phase::Delayed { until } if until <= clock.now);
-            let is_checked = is_due && job.deliveries == 0 && job.times.waits_until().is_some();
-            !is_checked || job.record.key.as_ref().and_then(|key| self.last_of_key.get(key)) == Some(offset)
+            let is_waiting = matches!(job.phase, Phase::Ready | Phase::Delayed { .. });
+            let is_checked = is_waiting && job.times.waits_until().is_some();
+            let is_kept =
+                !is_checked || job.record.key.as_ref().and_then(|key| self.last_of_key.get(key)) == Some(offset);
+            if !is_kept {
+                self.unavailable.forget(job.record.offset);
+            }
+            is_kept
         });
     }
 

@@ -1,6 +1,6 @@
 //! Large backlogs, outages, retention, and what outlasts a leader.
 
-use busbar_proto::{compaction::KeyHash, ops::RecordStage};
+use busbar_proto::ops::RecordStage;
 
 use super::*;
 use crate::queue::backlog::Counts;
@@ -313,29 +313,4 @@ fn suspended_jobs_hold_up_only_their_own_keys() {
 
     queue.partition.backlog.resume_remote_jobs();
     assert_eq!(queue.work(|_| false), (0, 501));
-}
-
-#[test]
-fn a_timer_that_has_waited_for_a_worker_is_checked_again() {
-    let check = |queue: &mut Fixture, has_workers: bool, cancelled: Option<u64>| {
-        let backlog = &mut queue.partition.backlog;
-        let offsets: Vec<Offset> = backlog.timers_to_check(has_workers, &queue.clock).map(|(at, _)| at).collect();
-        for &offset in &offsets {
-            backlog.timer_checked(offset, Some(offset.get()) != cancelled, queue.clock.now);
-        }
-        offsets.len()
-    };
-    let mut queue = Fixture::plain(3);
-    for logged in &mut queue.log {
-        logged.timer = Some(Timer { key: KeyHash::of(b"k"), is_tombstone: false, checked_at: None });
-    }
-    queue.read();
-    assert_eq!(check(&mut queue, false, None), 3);
-    assert_eq!(queue.lease(1, 1), [0]);
-
-    queue.advance(2 * SECOND);
-    assert_eq!(check(&mut queue, false, None), 0);
-    assert!(queue.lease(2, 10).is_empty());
-    assert_eq!(check(&mut queue, true, Some(1)), 2);
-    assert_eq!(queue.lease(2, 10), [2]);
 }

@@ -6,6 +6,7 @@ mod model;
 mod outage;
 mod policies;
 mod shares;
+mod timers;
 
 use std::{
     cell::Cell,

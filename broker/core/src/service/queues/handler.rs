@@ -26,7 +26,7 @@ use super::{
     Shared, calls, clock,
     committer::Committer,
     leader::{self, Leader, Opener},
-    policies, turns,
+    policies, timers, turns,
     unsent::Unsent,
 };
 use crate::{
@@ -346,7 +346,7 @@ impl QueueHandler {
                 queue.state.lock().get(*key).is_some_and(|slot| {
                     let partition = slot.partition.as_ref();
                     slot.is_behind
-                        || partition.is_some_and(|it| it.backlog.awaits_timer_check(now))
+                        || partition.is_some_and(|it| it.backlog.has_unchecked_timers())
                         || (is_metered && partition.is_some_and(|it| it.has_records(now)))
                 })
             };
@@ -366,7 +366,8 @@ impl QueueHandler {
             }
 
             let deliveries = unsent.grants.iter().map(|grant| self.deliver(request, &want, &unsent, grant));
-            let delivered = join_all(deliveries).await;
+            let mut delivered = join_all(deliveries).await;
+            let has_withheld = confirm_timers(node, &queue, &unsent.grants, &mut delivered).await;
             // The credentials may have ended during the commit or the read. Dropping `unsent` releases the leases.
             if authorizer.admit(request.context).await.is_err() {
                 break;
@@ -374,6 +375,8 @@ impl QueueHandler {
 
             let now = clock(node).now;
             move_to_results(&mut unsent, delivered, now, &mut results);
+            // Jobs may wait behind a cancelled timer, so even a request that does not wait tries again.
+            let until = if has_withheld { read_deadline } else { until };
             if !results.is_empty() || now >= until {
                 break;
             }
@@ -579,6 +582,24 @@ impl QueueHandler {
         }
         Ok((records, loaded.batches))
     }
+}
+
+/// Removes the timers that were cancelled meanwhile from the delivery of each grant. Returns whether a whole delivery is
+/// withheld. This comes after all other waits of a response, which would outdate the checks.
+async fn confirm_timers(node: &LocalNode, queue: &LocalQueue, grants: &[Grant], deliveries: &mut [Delivery]) -> bool {
+    let mut confirmations = Vec::new();
+    for (grant, delivery) in grants.iter().zip(deliveries) {
+        if let Ok(sent) = delivery
+            && !grant.leases.timers.is_empty()
+            && let Some((leased, ends_at)) = sent.take()
+        {
+            confirmations.push(async move {
+                *sent = timers::confirm(node, queue, grant, leased).await.map(|leased| (leased, ends_at));
+                sent.is_none()
+            });
+        }
+    }
+    join_all(confirmations).await.contains(&true)
 }
 
 /// Adds the delivery of each grant in `unsent` to `results`. The grants whose records are not sent stay in `unsent`.

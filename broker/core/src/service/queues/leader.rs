@@ -140,10 +140,12 @@ impl Leader {
         if state.get(key).is_none() {
             let memory = Mutex::new(node.queues.admit()?);
             let term = replica.group().leadership().term;
-            let handle = Handle::new(key, Batches::new(replica, node.queues.cache_budget.clone()));
-            state.add(handle.clone(), now);
             let source = source_of(topic.as_str(), &queue.name);
             let has_replays = source != topic.as_str();
+            let mut batches = Batches::new(replica, node.queues.cache_budget.clone());
+            batches.has_replays = has_replays;
+            let handle = Handle::new(key, batches);
+            state.add(handle.clone(), now);
             let topic = source.parse().unwrap_or_else(|_| topic.clone());
             leader =
                 Some(Self { shared: shared.clone(), queue: queue.clone(), handle, topic, has_replays, term, memory });
@@ -392,7 +394,6 @@ impl Leader {
         let workers_wake_at = state.workers.wake_at(clock.now);
 
         let slot = state.slot(&self.handle)?;
-        let has_workers = slot.was_asked_within(IDLE_TIME, clock.now);
         let partition = slot.partition.as_mut()?;
         let backlog = &mut partition.backlog;
         // Report the jobs to the node's memory budget, and adopt the limit that it returns.
@@ -406,9 +407,8 @@ impl Leader {
         let from = backlog.next_read(Offset::ZERO..end, &clock);
         let remote_read = from.filter(|from| remote_only.contains(from));
         let local_read = if remote_read.is_some() { backlog.next_read(remote_only.end..end, &clock) } else { from };
-        let has_unchecked_timers = backlog.timers_to_check(has_workers, &clock).next().is_some();
-        let recheck_at = backlog.recheck_timers_at().filter(|at| has_workers && *at > clock.now);
-        slot.is_behind = has_unchecked_timers || from.is_some_and(|from| from < end);
+        let has_unchecked_timers = backlog.timers_to_check().next().is_some();
+        slot.is_behind = backlog.has_unchecked_timers() || from.is_some_and(|from| from < end);
 
         let needs_commit = backlog.is_dirty() || slot.needs_check;
         let plan = Plan {
@@ -420,7 +420,7 @@ impl Leader {
             has_suspended_jobs: !backlog.awaited_records().is_empty(),
             has_unchecked_timers,
             has_turn: partition.has_turn,
-            wake_at: partition.wake_at(&clock).into_iter().chain(workers_wake_at).chain(recheck_at).min(),
+            wake_at: partition.wake_at(&clock).into_iter().chain(workers_wake_at).min(),
         };
 
         // Take the work that has accumulated under the queue's lock, and do it without the lock.
@@ -491,6 +491,9 @@ impl Leader {
         }
 
         partition.backlog.configure(settings);
+        if self.handle.batches.has_timers() {
+            partition.backlog.sweep_timers(replica.bounds().1, now);
+        }
         Ok(())
     }
 

@@ -27,7 +27,7 @@
 //! | `admin` | workers' sessions, descriptions, settings and offsets |
 //! | `leader` | the task of an open partition: its claim, its reads and its timers |
 //! | `policies` | keeps the open partitions under the current policies, and reports on canaries |
-//! | `timers` | drops the delayed records that a later record of their key has replaced |
+//! | `timers` | drops the timers that a later record of their key has replaced |
 //! | `turns` | under key order, lets a partition and its replays lease in turn |
 //! | `committer` | combines the commits of a node for each shard |
 //! | `dead_letters` | copies the records that are given up |

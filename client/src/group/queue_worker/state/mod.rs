@@ -3,7 +3,7 @@
 //! to give it back untried.
 //!
 //! A record is *unstarted* while it is buffered, or held for a handler that has not begun, as in a batch that fills. A
-//! trim must keep such a record from starting.
+//! trim must keep such a record from starting, and so must the cancel of a timer.
 //!
 //! A leader sets `is_isolated` on a suspect. Such a solo record is handled alone, so that another crash can be blamed
 //! on it.
@@ -16,9 +16,10 @@ use std::{
 };
 
 use busbar_delivery::shares::SuspectTurns;
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::demand::Demand;
+use super::{demand::Demand, timer::Timer};
 use crate::{
     group::priority::RankOrder,
     queue::{LeasedRecord, Receipt, Settle, Settled, exchange::PartitionKey},
@@ -42,6 +43,7 @@ fn ahead_timeout(leased: &LeasedRecord) -> Duration {
 #[derive(Debug)]
 struct Buffered {
     leased: LeasedRecord,
+    timer: Option<Timer>,
     rank: usize,
     arrived_at: Instant,
     lease_start: Instant,
@@ -51,6 +53,7 @@ struct Buffered {
 #[derive(Debug)]
 struct Held {
     receipt: Receipt,
+    timer: Option<Timer>,
     is_solo: bool,
     arrived_at: Instant,
     /// The record is below its partition's log start.
@@ -86,6 +89,9 @@ pub(super) struct Renewal {
     pub(super) until: Instant,
 }
 
+/// The keys of unstarted timers, by partition and offset.
+pub(super) type TimerKeys = BTreeMap<PartitionKey, BTreeMap<u64, Bytes>>;
+
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) demand: Demand,
@@ -102,6 +108,8 @@ pub(super) struct State {
     next_renewal: Option<Instant>,
     /// The held records that are unstarted.
     unstarted: BTreeSet<u64>,
+    /// Whether a timer has ever arrived. Other workers don't search their records for timers.
+    has_had_timers: bool,
     /// Whether a solo record is buffered or held.
     is_in_solo_mode: bool,
     /// A leader does not see what the worker holds from other leaders, so the worker limits the suspects' time too.
@@ -160,7 +168,13 @@ impl State {
     /// turn.
     ///
     /// The caller then waits before it asks that leader again, which would offer the same record at once.
-    pub(super) fn arrive(&mut self, records: Vec<LeasedRecord>, rank: usize, now: Instant) -> bool {
+    pub(super) fn arrive(
+        &mut self,
+        records: Vec<LeasedRecord>,
+        timer_of: impl Fn(&LeasedRecord) -> Option<Timer>,
+        rank: usize,
+        now: Instant,
+    ) -> bool {
         let mut has_declined = false;
         let mut is_asked_for = self.demand.is_waiting;
         if self.order.has_priorities() {
@@ -174,8 +188,10 @@ impl State {
                 self.release(leased.receipt, now);
                 continue;
             }
+            let timer = timer_of(&leased);
+            self.has_had_timers |= timer.is_some();
             if leased.is_isolated {
-                self.arrive_solo(leased, rank, now);
+                self.arrive_solo(leased, timer, rank, now);
                 // The worker is in solo mode now, unless it gave the record back.
                 has_declined = !self.is_in_solo_mode;
                 continue;
@@ -185,7 +201,7 @@ impl State {
             let timeout = if is_asked_for { leased.lease / 2 } else { ahead_timeout(&leased) };
             is_asked_for = false;
             let release_at = now + timeout;
-            self.buffered.push_back(Buffered { leased, rank, arrived_at: now, lease_start: now, release_at });
+            self.buffered.push_back(Buffered { leased, timer, rank, arrived_at: now, lease_start: now, release_at });
         }
         has_declined
     }
@@ -194,7 +210,7 @@ impl State {
     ///
     /// The record must wait until the application holds nothing, and no other record starts meanwhile. Many suspects
     /// would thus starve the other records. So a busy worker keeps the record only until the end of the suspects' turn.
-    fn arrive_solo(&mut self, leased: LeasedRecord, rank: usize, now: Instant) {
+    fn arrive_solo(&mut self, leased: LeasedRecord, timer: Option<Timer>, rank: usize, now: Instant) {
         let half_lease = now + leased.lease / 2;
         let release_at = if self.holds_nothing() {
             half_lease
@@ -216,7 +232,7 @@ impl State {
             self.send(leased.receipt.clone(), Settle::Extend { by }, now);
             lease_start = release_at;
         }
-        self.buffered.push_back(Buffered { leased, rank, arrived_at: now, lease_start, release_at });
+        self.buffered.push_back(Buffered { leased, timer, rank, arrived_at: now, lease_start, release_at });
     }
 
     /// How many records to lease for a circuit breaker's probe. A leader leases failed records first, which may be
@@ -252,14 +268,17 @@ impl State {
             // A record with less than a quarter of its lease left would probably expire in the handler.
             let is_stale = |next: &mut Buffered| next.lease_start + next.leased.lease * 3 / 4 < now;
             let Some(stale) = self.buffered.pop_front_if(is_stale) else {
-                // A solo record waits until the application holds no other.
-                deliverable = self.buffered.pop_front_if(|front| !front.leased.is_isolated || self.held.is_empty());
+                // A solo record waits until the application holds no other, and a timer waits for its check.
+                deliverable = self.buffered.pop_front_if(|front| {
+                    let is_checked = front.timer.as_ref().is_none_or(|timer| timer.may_start(now));
+                    is_checked && (!front.leased.is_isolated || self.held.is_empty())
+                });
                 break;
             };
             self.release_untaken(stale.leased, now);
         }
 
-        let Some(Buffered { leased, arrived_at, lease_start, .. }) = deliverable else {
+        let Some(Buffered { leased, timer, arrived_at, lease_start, .. }) = deliverable else {
             self.demand.is_waiting = true;
             return None;
         };
@@ -284,6 +303,7 @@ impl State {
         let renew_at = Some(lease_start + leased.lease / 3);
         let held = Held {
             receipt,
+            timer,
             is_solo,
             arrived_at,
             is_removed: false,
@@ -322,13 +342,7 @@ impl State {
     pub(super) fn release_buffered(&mut self, is_due: impl Fn(Instant) -> bool, now: Instant) -> Option<Instant> {
         if self.buffered.iter().any(|buffered| is_due(buffered.release_at)) {
             self.demand.overestimated();
-            for buffered in std::mem::take(&mut self.buffered) {
-                if is_due(buffered.release_at) {
-                    self.release_untaken(buffered.leased, now);
-                } else {
-                    self.buffered.push_back(buffered);
-                }
-            }
+            self.release_where(|buffered| is_due(buffered.release_at), now);
         }
         self.buffered.iter().map(|buffered| buffered.release_at).min()
     }
@@ -361,8 +375,12 @@ impl State {
             held.is_removed |= is_below(&held.receipt);
         }
 
+        self.release_where(|buffered| is_below(&buffered.leased.receipt), now);
+    }
+
+    fn release_where(&mut self, must_go: impl Fn(&Buffered) -> bool, now: Instant) {
         for buffered in std::mem::take(&mut self.buffered) {
-            if is_below(&buffered.leased.receipt) {
+            if must_go(&buffered) {
                 self.release_untaken(buffered.leased, now);
             } else {
                 self.buffered.push_back(buffered);
@@ -370,8 +388,47 @@ impl State {
         }
     }
 
-    pub(super) fn is_removed(&self, id: u64) -> bool {
-        self.held.get(&id).is_some_and(|held| held.is_removed)
+    /// Whether a held record must not start: it is below the log start, or is a timer without a valid check.
+    pub(super) fn is_removed(&self, id: u64, now: Instant) -> bool {
+        let Some(held) = self.held.get(&id) else { return false };
+        held.is_removed || held.timer.as_ref().is_some_and(|timer| !timer.may_start(now))
+    }
+
+    pub(super) fn holds_timer(&self, id: u64) -> bool {
+        self.held.get(&id).is_some_and(|held| held.timer.is_some())
+    }
+
+    /// The unstarted timers to check now, and when the next check is due.
+    pub(super) fn timers_to_check(&self, now: Instant) -> (TimerKeys, Option<Instant>) {
+        let mut due = TimerKeys::new();
+        let mut next_at: Option<Instant> = None;
+        if !self.has_had_timers {
+            return (due, next_at);
+        }
+
+        let buffered = self.buffered.iter().map(|it| (&it.leased.receipt, &it.timer));
+        let held = self.unstarted.iter().filter_map(|id| self.held.get(id)).map(|it| (&it.receipt, &it.timer));
+        for (receipt, timer) in buffered.chain(held) {
+            let Some(Timer { key, check_at: Some(check_at), .. }) = timer else { continue };
+            if *check_at <= now {
+                due.entry(receipt.key()).or_default().insert(receipt.offset, key.clone());
+            } else if next_at.is_none_or(|earliest| *check_at < earliest) {
+                next_at = Some(*check_at);
+            }
+        }
+        (due, next_at)
+    }
+
+    /// Passes each timer of a partition to `apply`, with its offset, and releases the buffered ones that must go back.
+    pub(super) fn update_timers(&mut self, partition: PartitionKey, apply: impl Fn(u64, &mut Timer), now: Instant) {
+        let buffered = self.buffered.iter_mut().map(|it| (&it.leased.receipt, &mut it.timer));
+        let held = self.held.values_mut().map(|it| (&it.receipt, &mut it.timer));
+        for (receipt, timer) in buffered.chain(held) {
+            if let Some(timer) = timer.as_mut().filter(|_| receipt.key() == partition) {
+                apply(receipt.offset, timer);
+            }
+        }
+        self.release_where(|buffered| buffered.timer.as_ref().is_some_and(Timer::must_go_back), now);
     }
 
     /// Releases a record that has left the buffer without reaching the application.
@@ -530,219 +587,4 @@ impl Held {
 }
 
 #[cfg(test)]
-mod tests {
-    use busbar_proto::{
-        PartitionId, TopicId,
-        batch::{self, BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
-    };
-
-    use super::*;
-    use crate::consumer::ConsumedRecord;
-
-    const LEASE: Duration = Duration::from_secs(30);
-
-    fn leased(offset: u64, is_isolated: bool) -> LeasedRecord {
-        let mut builder = BatchBuilder::new(BatchOptions::default());
-        builder.push(0, None, None, NO_HEADERS).unwrap();
-        let view = batch::records(builder.build(ProducerState::NONE)).unwrap().next().unwrap().unwrap();
-        let topic = TopicId::from_bytes([1; 16]);
-        let partition = PartitionId::new(0);
-        LeasedRecord {
-            record: ConsumedRecord::new("t".into(), partition, view),
-            receipt: Receipt { topic, partition, offset, lease_id: 1 },
-            attempt: 1,
-            deliveries: 1,
-            max_deliveries: 5,
-            lease: LEASE,
-            last_failure: None,
-            is_isolated,
-        }
-    }
-
-    fn released(state: &State) -> Vec<u64> {
-        let releases = state.unsent.iter().filter(|pending| matches!(pending.settle, Settle::Release { .. }));
-        releases.map(|pending| pending.receipt.offset).collect()
-    }
-
-    #[test]
-    fn a_solo_record_is_held_with_no_other() {
-        let mut state = State::default();
-        let now = Instant::now();
-        state.arrive(vec![leased(0, false), leased(1, false)], 0, now);
-        let (first, _) = state.take(now).unwrap();
-        state.arrive(vec![leased(2, true)], 0, now);
-        assert!(state.take(now).is_none());
-        state.settle(first, Settle::Ack, now);
-        let (solo, record) = state.take(now).unwrap();
-        state.arrive(vec![leased(3, false)], 0, now);
-        assert!(record.is_isolated);
-        assert!(state.take(now).is_none());
-        assert_eq!((released(&state), state.wanted(0, now)), (vec![1, 3], 0));
-        state.settle(solo, Settle::Ack, now);
-        assert!(state.wanted(0, now) > 0);
-    }
-
-    #[test]
-    fn a_suspect_from_another_leader_stops_a_busy_worker_only_in_turns_and_keeps_its_lease() {
-        let mut state = State::default();
-        let mut now = Instant::now();
-        state.arrive(vec![leased(0, false)], 0, now);
-        let (long_job, _) = state.take(now).unwrap();
-
-        let mut stopped_seconds = 0;
-        for _ in 0..350 {
-            now += Duration::from_secs(1);
-            state.release_buffered(|at| at <= now, now);
-            if !state.is_in_solo_mode {
-                state.arrive(vec![leased(1, true)], 0, now);
-            }
-            assert!(state.take(now).is_none());
-            stopped_seconds += u32::from(state.wanted(0, now) == 0);
-        }
-        assert!(stopped_seconds <= 70, "{stopped_seconds} of 350 s");
-        assert!(matches!(state.unsent.last().unwrap().settle, Settle::Extend { by } if by > Some(2 * LEASE)));
-
-        state.settle(long_job, Settle::Ack, now);
-        assert!(state.take(now).unwrap().1.is_isolated);
-    }
-
-    #[test]
-    fn records_that_are_not_taken_are_released_before_their_lease_ends() {
-        let mut state = State::default();
-        let now = Instant::now();
-        assert!(state.take(now).is_none());
-        state.arrive(vec![leased(0, false), leased(1, false)], 0, now);
-        let later = now + AHEAD_TIMEOUT;
-        assert_eq!(state.release_buffered(|at| at <= later, later), Some(now + LEASE / 2));
-        assert!(state.take(now + LEASE).is_none());
-        assert_eq!(released(&state), [1, 0]);
-    }
-
-    #[test]
-    fn only_records_that_stay_unstarted_cause_a_request_for_the_log_start() {
-        let mut state = State::default();
-        let now = Instant::now();
-        state.arrive(vec![leased(0, false)], 0, now);
-        assert_eq!(state.unstarted_partitions(AHEAD_TIMEOUT, now).len(), 0);
-
-        let (id, _) = state.take(now).unwrap();
-        let later = now + AHEAD_TIMEOUT;
-        assert_eq!(state.unstarted_partitions(AHEAD_TIMEOUT, later).len(), 0);
-        state.set_unstarted(id, true);
-        assert_eq!(state.unstarted_partitions(AHEAD_TIMEOUT, later).len(), 1);
-        state.settle(id, Settle::Ack, later);
-        assert!(!state.has_unstarted());
-    }
-
-    #[test]
-    fn a_probe_takes_a_record_that_has_not_failed_and_leases_further_ahead_to_find_one() {
-        let failed = |offset| LeasedRecord { last_failure: Some("HTTP 500".to_owned()), ..leased(offset, false) };
-        let now = Instant::now();
-        let mut state = State::default();
-        let mut probe = |records| {
-            state.release_buffered(|_| true, now);
-            state.arrive(records, 0, now);
-            state.choose_probe();
-            state.note_delivery(true);
-            (state.take(now).unwrap().1.receipt.offset, state.probe_choice())
-        };
-        assert_eq!(probe(vec![failed(0), failed(1), leased(2, false)]), (2, 36));
-        assert_eq!(probe((0..36).map(failed).collect()), (1, 104));
-        assert_eq!(probe((0..36).map(failed).collect()), (2, 104));
-    }
-
-    #[test]
-    fn only_an_acknowledgement_long_before_the_end_of_its_lease_is_not_urgent() {
-        for (settle, after, is_urgent) in [
-            (Settle::Ack, LEASE / 2, false),
-            (Settle::Ack, LEASE, true),
-            (Settle::Release { after: Duration::ZERO }, LEASE / 2, true),
-        ] {
-            let mut state = State::default();
-            let now = Instant::now();
-            state.arrive(vec![leased(0, false)], 0, now);
-            let (id, _) = state.take(now).unwrap();
-            state.settle(id, settle, now + after);
-            assert_eq!(state.unsent[0].is_urgent, is_urgent, "{:?} after {after:?}", state.unsent[0].settle);
-        }
-    }
-
-    #[test]
-    fn settlements_are_confirmed_only_with_all_before_them() {
-        let mut state = State::default();
-        let now = Instant::now();
-        state.arrive((0..3).map(|offset| leased(offset, false)).collect(), 0, now);
-        state.release_buffered(|_| true, now);
-        let sent = std::mem::take(&mut state.unsent);
-        assert_eq!(state.settlement_count(), 3);
-
-        for (index, confirmed) in [(1, 0), (0, 2), (0, 2), (2, 3)] {
-            state.confirm(&sent[index], None);
-            assert!(state.is_confirmed(confirmed));
-            assert!(!state.is_confirmed(confirmed + 1));
-        }
-    }
-
-    #[test]
-    fn only_an_extension_that_is_due_first_needs_a_new_plan() {
-        let mut state = State::default();
-        let now = Instant::now();
-        let short = LeasedRecord { lease: LEASE / 2, ..leased(2, false) };
-        state.arrive(vec![leased(0, false), leased(1, false), short], 0, now);
-
-        for is_unplanned in [true, false, true] {
-            let (id, _) = state.take(now).unwrap();
-            state.extend(id, now + 2 * LEASE, now);
-            assert_eq!(state.is_renewal_unplanned(id), is_unplanned, "record {id}");
-            state.renewals(now);
-        }
-    }
-
-    #[test]
-    fn a_lease_postpones_a_close_without_an_extension() {
-        let mut state = State::default();
-        let now = Instant::now();
-        state.arrive(vec![leased(0, false)], 0, now);
-        assert_eq!(state.extended_until(), None);
-
-        state.take(now).unwrap();
-        assert_eq!(state.extended_until(), Some(now + LEASE));
-    }
-
-    #[test]
-    fn a_record_that_is_done_while_its_lease_runs_was_skipped() {
-        for (result, after, is_skipped) in [
-            (Settled::AlreadyDone, LEASE / 2, true),
-            (Settled::AlreadyDone, LEASE, false),
-            (Settled::NotHeld, LEASE / 2, false),
-        ] {
-            let mut state = State::default();
-            let now = Instant::now();
-            state.arrive(vec![leased(0, false)], 0, now);
-            let (id, _) = state.take(now).unwrap();
-            state.extend(id, now + 2 * LEASE, now);
-            let renewal = state.renewals(now + LEASE / 2).0.remove(0);
-
-            state.renewed(&renewal, Some(result), now + after);
-
-            assert!(!state.extend(id, now + 2 * LEASE, now + after));
-            assert_eq!(state.is_skipped(id), is_skipped, "{result:?} after {after:?}");
-        }
-    }
-
-    #[test]
-    fn an_extension_is_sent_only_for_a_record_that_is_held_for_long() {
-        let mut state = State::default();
-        let now = Instant::now();
-        state.arrive(vec![leased(0, false)], 0, now);
-        let (id, _) = state.take(now).unwrap();
-        let due = now + LEASE / 3;
-        assert!(state.extend(id, now + 2 * LEASE, now));
-        assert!(matches!(state.renewals(now), (none, next) if none.is_empty() && next == Some(due)));
-        let renewal = state.renewals(due).0.remove(0);
-        state.renewed(&renewal, Some(Settled::Applied), due);
-        assert!(state.extend(id, now, now + LEASE));
-        assert!(!state.extend(id, now, now + 2 * LEASE));
-        assert!(!state.settle(id, Settle::Release { after: LEASE }, now + 2 * LEASE));
-    }
-}
+mod tests;
