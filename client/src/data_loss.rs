@@ -33,6 +33,13 @@ pub enum LossWarning<'a> {
         /// The number of such records so far.
         records: u64,
     },
+    /// A relay has stored records whose keys should expire, in a topic where no key does.
+    NoKeyExpiry {
+        /// The records' topic.
+        topic: &'a str,
+        /// The number of such records so far.
+        records: u64,
+    },
     /// A relay, a copy or a replay has stored records that no group or queue will deliver as scheduled.
     Undeliverable {
         /// The records' topic.
@@ -92,6 +99,11 @@ impl fmt::Display for LossWarning<'_> {
                 f,
                 "a record is delayed beyond the retention of topic {topic} ({retention:?}), and will be removed before \
                  it is due ({records} so far); shorten the delay or raise the retention"
+            ),
+            Self::NoKeyExpiry { topic, records } => write!(
+                f,
+                "a record is stored in topic {topic}, but its key will not expire ({records} so far), because that \
+                 needs a key index and compaction"
             ),
             Self::Undeliverable { topic, cause, records } => write!(
                 f,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use busbar_delivery::times::DELIVER_AT;
+use busbar_delivery::times::{DELIVER_AT, FINER_THAN_MS, MS_MIN};
 
 /// The time of a record's delivery or expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,9 +59,8 @@ impl WrongTime {
             None => Some(Self::Malformed(header)),
             // This means "at once" in any unit. An expiry of 0 would discard the record, and not mean "never".
             Some(0) if header == DELIVER_AT => None,
-            Some(..10_000_000_000) => Some(Self::TooEarly(header)),
-            // In these units, the years from 2001 to 2255. Larger numbers stand for "never".
-            Some(1_000_000_000_000_000..9_000_000_000_000_000_000) => Some(Self::TooLate(header)),
+            Some(..MS_MIN) => Some(Self::TooEarly(header)),
+            Some(time_ms) if FINER_THAN_MS.contains(&time_ms) => Some(Self::TooLate(header)),
             Some(_) => None,
         }
     }

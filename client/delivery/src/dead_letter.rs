@@ -21,6 +21,9 @@ pub const CLAIM_HEADER: &str = "busbar-dlq-claim";
 pub const KAFKA_WORKERS_HEADER: &str = "busbar-dlq-kafka-workers";
 /// The header of a record in a replay topic with the original's offset and, after a space, its timestamp if known.
 pub const ORIGINAL_HEADER: &str = "busbar-dlq-original";
+/// The header of a replayed record that holds the dead letter's `TOPIC/PARTITION/OFFSET`. Each replay adds one, so a
+/// record that fails repeatedly shows its history.
+pub const REPLAYED_HEADER: &str = "busbar-dlq-replayed";
 
 /// The batch limit that the dead letters and the replays of a topic with this limit need.
 pub fn batch_limit_for(origin_batch_bytes: u32) -> u32 {

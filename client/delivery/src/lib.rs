@@ -14,6 +14,7 @@
 //! | [`mark`] | says in a commit that the offsets are in the application's database |
 //! | [`shares`] | how redeliveries, suspects and new records share a worker |
 //! | [`times`] | the headers that delay and expire a record |
+//! | [`key_expiry`] | which records make their key expire |
 //! | [`breaker`] | pauses deliveries that keep failing |
 //! | [`dependency`] | paces the records whose handler says that a dependency is down |
 //! | [`outage`] | which failures use up no delivery during an outage |
@@ -32,6 +33,7 @@ pub mod dead_letter;
 pub mod delayed_ranges;
 pub mod dependency;
 pub mod faults;
+pub mod key_expiry;
 pub mod mark;
 pub mod outage;
 #[doc(hidden)]

@@ -8,9 +8,11 @@
 //!
 //! Invariants: a malformed header is treated as absent; the last header of a name wins.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use busbar_proto::batch::RecordView;
+
+use crate::key_expiry;
 
 pub const DELIVER_AT: &str = "busbar-deliver-at";
 pub const EXPIRES_AT: &str = "busbar-expires-at";
@@ -18,6 +20,11 @@ pub const KEY_EXPIRES_AT: &str = "busbar-key-expires-at";
 
 /// A queue's leader sends a timer only after a check that began at most this long before the request arrived.
 pub const LEASED_TIMER_CHECK_AGE_MAX: Duration = Duration::from_millis(250);
+
+/// A smaller number is in early 1970, so it is a delay or a time in seconds.
+pub const MS_MIN: i64 = 10_000_000_000;
+/// The years from 2001 to 2255 in microseconds and nanoseconds. Larger numbers stand for "never".
+pub const FINER_THAN_MS: Range<i64> = 1_000_000_000_000_000..9_000_000_000_000_000_000;
 
 /// The delivery and expiry times in a record's headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +69,7 @@ impl Times {
 /// When a record's key expires, in milliseconds since the Unix epoch. A tombstone has no value that could expire.
 pub fn key_expiry_ms(record: &RecordView) -> Option<i64> {
     record.value.as_ref()?;
-    parse(record.header(KEY_EXPIRES_AT)?)
+    key_expiry::expiry_ms(|name| record.header(name).map(|value| &value[..]))
 }
 
 /// Parses a header's value. Only digits are allowed, so that a time has one spelling.

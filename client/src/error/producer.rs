@@ -78,6 +78,13 @@ pub enum SendError {
         /// What is wrong, and what to do.
         cause: String,
     },
+    /// The record [makes its key expire](crate::Record::key_expires_after), and the topic lacks the key index or
+    /// compaction.
+    #[error("a key can't expire in topic {topic:?}, because that needs a key index and compaction")]
+    NoKeyExpiry {
+        /// The topic.
+        topic: String,
+    },
     /// The topic was deleted or renamed, even if another topic now has its name.
     #[error("topic {topic:?} was deleted or renamed: build another producer once there is a topic of that name")]
     TopicGone {
@@ -238,9 +245,10 @@ impl SendError {
             }
             Self::TooLarge { .. } => Reason::BatchTooLarge.as_str(),
             Self::UnknownPartition { .. } => Reason::UnknownPartition.as_str(),
-            Self::KeyRequired { .. } | Self::WrongPartition { .. } | Self::Undeliverable { .. } => {
-                Reason::InvalidArgument.as_str()
-            }
+            Self::KeyRequired { .. }
+            | Self::WrongPartition { .. }
+            | Self::Undeliverable { .. }
+            | Self::NoKeyExpiry { .. } => Reason::InvalidArgument.as_str(),
             Self::TopicGone { .. } => Reason::UnknownTopic.as_str(),
         }
     }

@@ -436,7 +436,7 @@ impl Producer {
     /// Checks a record's times as [`Self::send`] does, so that a caller can refuse a whole list before it sends any.
     ///
     /// # Errors
-    /// [`SendError::Undeliverable`].
+    /// [`SendError::Undeliverable`] or [`SendError::NoKeyExpiry`].
     pub async fn check_schedule(&self, record: &Record) -> Result<(), SendError> {
         self.opened().await?.own.time_checks().confirm(record).await
     }

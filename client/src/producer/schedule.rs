@@ -1,8 +1,8 @@
 //! Checks a record's delivery and expiry times before the producer accepts it.
 //!
-//! An application's record is refused if it could never be delivered, or has a time in the wrong unit or form. A relay,
-//! a copy, a replay or a dead letter carries a record whose publisher has gone, and a refusal would only hold up the
-//! records behind it. Those are stored.
+//! An application's record is refused if it could never be delivered, has a time in the wrong unit or form, or has an
+//! expiry for its key that the topic does not support. A relay, a copy, a replay or a dead letter carries a record whose
+//! publisher has gone, and a refusal would only hold up the records behind it. Those are stored.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,6 +46,7 @@ impl Confirmations {
 pub(crate) struct TimeWarnings {
     undeliverable: LossCounter,
     in_seconds: LossCounter,
+    no_key_expiry: LossCounter,
 }
 
 /// Why no group or queue would deliver a record as its publisher meant.
@@ -82,14 +83,27 @@ impl Core {
 }
 
 impl TimeChecks<'_> {
-    /// Refuses a record that would not be delivered as scheduled, by the retention that the client knows.
+    /// Refuses a record whose times would not have their effect, by the settings that the client knows.
     pub(super) fn check(self, record: &Record) -> Result<(), SendError> {
+        if self.role.refuses_undeliverable() && self.lacks_key_expiry(record) {
+            return Err(SendError::NoKeyExpiry { topic: self.topic.name.to_string() });
+        }
         let Some(cause) = self.cause(record).filter(|_| self.role.refuses_undeliverable()) else { return Ok(()) };
         Err(SendError::Undeliverable { topic: self.topic.name.to_string(), cause: cause.to_string() })
     }
 
-    /// As [`Self::check`], but asks the brokers before a refusal: the retention may have been raised a moment ago.
+    /// As [`Self::check`], but asks the brokers before a refusal: the settings may have changed a moment ago.
     pub(crate) async fn confirm(self, record: &Record) -> Result<(), SendError> {
+        if self.role.refuses_undeliverable() && self.lacks_key_expiry(record) {
+            // A topic can get compaction later, but never a key index.
+            let has_key_index = self.topic.view().key_index;
+            if has_key_index && self.may_confirm() {
+                Box::pin(self.topic.confirm(self.cluster, |view: &TopicView| view.compacted)).await;
+                self.confirmations.lock().last_at = Some(self.cluster.env.now());
+            }
+            return self.check(record);
+        }
+
         // Every send passes here, so a record without a cause is looked at only once.
         let Some(found) = self.cause(record) else { return Ok(()) };
         if self.role.refuses_undeliverable()
@@ -118,12 +132,21 @@ impl TimeChecks<'_> {
         if record.has_timestamp_in_seconds() {
             self.warnings.in_seconds.add(|records| LossWarning::TimestampInSeconds { topic, records });
         }
+        // The target of a copy or a replay need not be a store, so only a relay's record is a mistake.
+        if self.role == Role::Relay && self.lacks_key_expiry(record) {
+            self.warnings.no_key_expiry.add(|records| LossWarning::NoKeyExpiry { topic, records });
+        }
         if !self.role.refuses_undeliverable()
             && let Some(cause) = self.cause(record)
         {
             let cause = cause.to_string();
             self.warnings.undeliverable.add(|records| LossWarning::Undeliverable { topic, cause: &cause, records });
         }
+    }
+
+    /// The leader does not open the batches of a topic without a key index, so only the client can find this there.
+    fn lacks_key_expiry(self, record: &Record) -> bool {
+        record.has_key_expiry() && !self.topic.view().has_timers()
     }
 
     fn cause(self, record: &Record) -> Option<Cause> {

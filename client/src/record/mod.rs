@@ -252,6 +252,11 @@ impl Record {
         expiry.unix_ms(now_ms) <= due.unix_ms(now_ms)
     }
 
+    /// Whether the record asks that its key expires, by its field or its header.
+    pub(crate) fn has_key_expiry(&self) -> bool {
+        !self.tombstone && (self.key_expires_at.is_some() || self.time_header(KEY_EXPIRES_AT).is_some())
+    }
+
     /// The delivery or expiry time that is in the wrong unit or form, if there is one.
     pub(crate) fn wrong_time(&self) -> Option<WrongTime> {
         let fields =

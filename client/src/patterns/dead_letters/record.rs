@@ -5,6 +5,7 @@
 
 use std::{fmt, ops::Deref, str::FromStr};
 
+pub(super) use busbar_delivery::dead_letter::REPLAYED_HEADER;
 use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
 use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};
 use bytes::Bytes;
@@ -14,9 +15,6 @@ use crate::{consumer::ConsumedRecord, record::Record};
 
 /// The prefix of every metadata header.
 pub(super) const HEADER_PREFIX: &str = "busbar-dlq-";
-/// The header of a replayed record that holds the dead letter's `TOPIC/PARTITION/OFFSET`. Each replay adds one, so a
-/// record that fails repeatedly shows its history.
-pub(super) const REPLAYED_HEADER: &str = "busbar-dlq-replayed";
 /// The header of a replayed record that holds the offset of its journal entry.
 pub(super) const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
 /// The header of a record in a replay topic with the offset of its compacted origin up to which the key has no later

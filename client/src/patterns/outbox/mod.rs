@@ -45,7 +45,7 @@ pub use self::{
 };
 
 /// The header that holds a row's sequence, in decimal.
-pub const OUTBOX_SEQUENCE_HEADER: &str = "busbar-outbox-seq";
+pub const OUTBOX_SEQUENCE_HEADER: &str = busbar_delivery::key_expiry::OUTBOX_SEQUENCE_HEADER;
 
 /// The header that holds the partition count that a row's partition was chosen with, in decimal.
 const PARTITIONS_HEADER: &str = "busbar-outbox-partitions";

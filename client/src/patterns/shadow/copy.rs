@@ -1,5 +1,6 @@
 //! Which records a shadow follower copies from one topic to another, and what a copy looks like. Pure.
 
+use busbar_delivery::key_expiry::ORIGIN_HEADER;
 use busbar_proto::{
     limits,
     policy::{Percent, Shadow},
@@ -7,9 +8,6 @@ use busbar_proto::{
 use twox_hash::XxHash64;
 
 use crate::{consumer::ConsumedRecord, producer::REPLY_HEADERS, record::Record};
-
-/// Names a copy's original, as in `orders/3/4711`.
-const ORIGIN_HEADER: &str = "busbar-shadow-origin";
 
 /// Whether to copy a record. The sample depends only on the record's position, and so is the same after a restart. A
 /// record that has come from `target` is left out, or a cycle of followers would copy the record forever.

@@ -135,8 +135,8 @@ impl<'a> Route<'a> {
             return Ok(None);
         }
         match enqueue.try_run() {
-            // `accept` confirms the retention first.
-            Err(SendError::Undeliverable { .. }) => Ok(None),
+            // `accept` confirms the topic's settings first.
+            Err(SendError::Undeliverable { .. } | SendError::NoKeyExpiry { .. }) => Ok(None),
             accepted => accepted.map_err(|error| self.explain(error)),
         }
     }
