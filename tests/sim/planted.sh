@@ -53,7 +53,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     lose-dead-letter | forget-leases | idle-queue-stays-closed | backoff-blocks-queue) option=--queues ;;
     stale-queue-commit | confirm-before-commit) option="--queues $light_load" ;;
     keys-ignore-in-flight | condition-before-duplicate | unconfirmed-mismatch) option="--keys $light_load" ;;
-    compact-past-key-index) option="--keys $light_load" ;;
+    compact-past-key-index | expire-renewed-key) option="--keys $light_load" ;;
     trim-before-upload | trust-failed-upload | sweep-new-objects) option=--remote ;;
     trim-unseen-copy | overlook-lost-objects) option=--drill=loss ;;
     overlook-lost-manifest) option=--drill=damaged-manifest ;;

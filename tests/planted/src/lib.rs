@@ -104,6 +104,8 @@ bugs! {
     ConditionBeforeDuplicate = "condition-before-duplicate",
     /// A mismatch is reported at once, although the conflicting record may fail and the leader may be replaced.
     UnconfirmedMismatch = "unconfirmed-mismatch",
+    /// The tombstone of an expired key is stored although the key has got a new value meanwhile.
+    ExpireRenewedKey = "expire-renewed-key",
     /// A shard accepts a queue's commit from a leader that has been replaced.
     StaleQueueCommit = "stale-queue-commit",
     /// A worker's acknowledgement is confirmed before it is committed.

@@ -12,6 +12,7 @@ use busbar_proto::{
 use bytes::{Bytes, BytesMut};
 
 use super::{
+    key_expiry::Support,
     opener::BatchOpener,
     record_times::{NO_TIMESTAMP, RecordTimes},
 };
@@ -83,11 +84,13 @@ pub(super) async fn read_records(
 
 /// Reads the timestamps and the keys of a verified batch for a topic with a key index. Each record needs a key that
 /// belongs in `partition`, one of the topic's `partitions`. Otherwise a key could have a version in two partitions.
+/// With `expiry`, the expiries of the keys are checked too.
 pub(super) async fn hash_keys(
     opener: &BatchOpener,
     batch: &ChunkedBatch,
     partition: PartitionId,
     partitions: u32,
+    expiry: Option<Support>,
 ) -> Result<(RecordTimes, Vec<Keyed>), Refusal> {
     let read = move |open: &OpenBatch| -> Result<(RecordTimes, Vec<Keyed>), Refusal> {
         let mut hashes = Vec::with_capacity(open.header().record_count as usize);
@@ -99,6 +102,7 @@ pub(super) async fn hash_keys(
                     return Err(misplaced(index, own, partition));
                 }
             }
+            expiry.map_or(Ok(()), |support| support.check(index, &record))?;
             hashes.push(Keyed { hash: KeyHash::of(key), tombstone: record.is_tombstone });
             Ok(record.timestamp_ms)
         };

@@ -18,11 +18,12 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
     conditions::unmet,
+    key_expiry::{Decision, Expiries},
     log::entry,
     request::{Publish, Respond, check_deadline},
     sequencer::{InFlight, PublishResult, Stored},
 };
-use crate::raft::Proposal;
+use crate::{raft::Proposal, telemetry::PartitionMetrics};
 
 /// The budgets that a write holds. A marker takes none.
 type Permits = Option<[OwnedSemaphorePermit; 2]>;
@@ -196,6 +197,44 @@ impl OpenEntry {
         let content = Content { records: header.record_count, batch: batch.into(), ..Content::default() };
         let admission = sequencer.admit_marker(&marker, &header);
         self.add(slot, admission, content, (respond, None), in_flight);
+    }
+
+    /// Like [`Self::admit`], for the tombstones of expired keys. The response says only that the caller may look the
+    /// keys up again.
+    pub(super) fn admit_expiries(
+        &mut self,
+        sequencer: &mut Sequencer,
+        (expiries, respond, permits): (Expiries, Respond, [OwnedSemaphorePermit; 2]),
+        (now_ms, metrics): (i64, &PartitionMetrics),
+        in_flight: &mut VecDeque<InFlight>,
+    ) {
+        let slot = expiries.slot();
+        let (admission, content, respond) = match expiries.decide(sequencer, now_ms) {
+            Ok(Decision::Store(batch, hashes)) => {
+                let header = BatchHeader::parse(&batch).expect("a batch that was just built has a header");
+                let admission = sequencer.admit(&header);
+                if let Admission::Accept { base_offset } = admission {
+                    sequencer.remember_keys(base_offset, hashes);
+                }
+
+                let records = header.record_count;
+                let metrics = metrics.clone();
+                let respond: Respond = Box::new(move |result: PublishResult| {
+                    metrics.record_expired_keys(if result.is_ok() { records } else { 0 });
+                    respond(result);
+                });
+                let append_time_ms = expiries.stamps_time().then_some(now_ms);
+                (admission, Content { records, append_time_ms, batch: batch.into(), ..Content::default() }, respond)
+            }
+            Ok(Decision::Wait(base_offset)) => {
+                (Admission::DuplicateInFlight { base_offset }, Content::default(), respond)
+            }
+            Ok(Decision::Nothing) => {
+                (Admission::DuplicateStored { base_offset: Offset::ZERO }, Content::default(), respond)
+            }
+            Err(refusal) => return respond(Err(refusal)),
+        };
+        self.add(slot, admission, content, (respond, Some(permits)), in_flight);
     }
 
     /// Carries out the sequencer's decision.

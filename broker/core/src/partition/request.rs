@@ -16,6 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{
     RecordScan,
     conditions::KeyedWrite,
+    key_expiry::Expiries,
     sequencer::{Precondition, PublishResult},
 };
 use crate::admission::storage::Charge;
@@ -100,6 +101,8 @@ pub struct Publish {
 pub(crate) enum Request {
     Publish(Publish),
     Markers(Vec<(Slot, Marker, Respond)>),
+    /// With the bytes taken from the group's and the node's budget.
+    Expiries(Expiries, Respond, [OwnedSemaphorePermit; 2]),
 }
 
 impl Request {
@@ -108,6 +111,7 @@ impl Request {
         match self {
             Self::Publish(publish) => publish.batch.len() + publish.digest.len() + publish.keys.len(),
             Self::Markers(markers) => markers.len() * MARKER_BYTES,
+            Self::Expiries(expiries, ..) => expiries.bytes(),
         }
     }
 
@@ -115,6 +119,7 @@ impl Request {
         match self {
             Self::Publish(publish) => (publish.respond)(Err(refusal)),
             Self::Markers(markers) => markers.into_iter().for_each(|(_, _, respond)| respond(Err(refusal.clone()))),
+            Self::Expiries(_, respond, _) => respond(Err(refusal)),
         }
     }
 }

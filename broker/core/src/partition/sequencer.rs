@@ -366,6 +366,12 @@ impl SequencerTask {
                         entry.admit_marker(sequencer, (slot, marker, respond), now_ms, in_flight);
                     }
                 }
+                Request::Expiries(expiries, respond, permits) => {
+                    *has_recent_keys = true;
+                    let slot = expiries.slot();
+                    let sequencer = sequencers.get_or_insert_with(slot, || new_sequencer(slot));
+                    entry.admit_expiries(sequencer, (expiries, respond, permits), (now_ms, &self.metrics), in_flight);
+                }
             }
             next = self.requests.try_recv().ok();
         }

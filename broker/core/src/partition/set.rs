@@ -4,6 +4,8 @@
 //! Bytes are admitted before they are queued. A publish waits for the group's budget and the node's budget. If it waits
 //! too long, it is refused with a retry delay. Every queue here is bounded.
 
+mod expiries;
+
 use std::{
     sync::{
         Arc,
@@ -34,6 +36,7 @@ use super::{
     conditions::{KeyedWrite, OpenLookups, PreparedConditions},
     gate::PublishGate,
     inspect,
+    key_expiry::LevelSource,
     key_index::{IndexOptions, KeyIndex, KeyIndexStore},
     log::{self, PartitionLog, Reclaimer, entry},
     opener::BatchOpener,
@@ -93,6 +96,8 @@ pub struct SetOptions {
     pub clock: Arc<dyn Clock>,
     /// This node's view of the named producers.
     pub claims: Arc<dyn Claims>,
+    /// The cluster's feature level.
+    pub level: LevelSource,
     /// The replica's own tasks.
     pub tasks: Tasks,
     /// The node's budget of publish bytes in flight.
@@ -139,6 +144,7 @@ pub struct PartitionSet {
     /// The bytes that clients have published and read since the planner last asked.
     traffic_bytes: AtomicU64,
     clock: Arc<dyn Clock>,
+    level: LevelSource,
     tasks: Tasks,
     node_budget: Arc<Semaphore>,
     node_budget_bytes: u32,
@@ -207,6 +213,7 @@ impl PartitionSet {
             lookups,
             read_index_rounds: ReadIndexRounds::default(),
             clock,
+            level: options.level,
             tasks,
             node_budget,
             node_budget_bytes: options.node_budget_bytes.try_into().unwrap_or(u32::MAX),
@@ -547,7 +554,9 @@ impl PartitionSet {
         config: &TimeConfig,
     ) -> Result<Vec<Keyed>, Refusal> {
         let partition = slot.unwrap_or(self.partitions[0]);
-        let (times, hashes) = inspect::hash_keys(&self.opener, batch, partition, self.topic_partitions).await?;
+        // The retry of a stored batch must pass, even if the topic's keys no longer expire.
+        let expiry = (!self.has_stored(slot, header)).then(|| self.key_expiry_support());
+        let (times, hashes) = inspect::hash_keys(&self.opener, batch, partition, self.topic_partitions, expiry).await?;
         self.adopt_times(slot, header, times, config)?;
         Ok(hashes)
     }
@@ -647,7 +656,7 @@ impl PartitionSet {
     }
 
     fn check(&self, batch: &ChunkedBatch, in_transaction: bool) -> Result<BatchHeader, Refusal> {
-        if *self.is_in_trash.borrow() {
+        if self.is_in_trash() {
             return Err(deleted());
         }
         self.check_disk()?;

@@ -37,7 +37,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::TopicConfig,
+    catalog::{FeatureLevel, TopicConfig},
     partition::{self, BatchSummary, EntryHead, SetMachine},
 };
 use busbar_proto::{
@@ -173,6 +173,7 @@ impl World {
             disk: Arc::new(DiskSpace::new(engine.clone(), Arc::new(SystemClock))),
             clock: Arc::new(SystemClock),
             claims: Arc::new(NoClaims),
+            level: Arc::new(|| FeatureLevel::LATEST),
             tasks: tasks.child(),
             node_budget: Arc::new(Semaphore::new(8 << 20)),
             node_budget_bytes: 8 << 20,

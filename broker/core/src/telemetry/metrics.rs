@@ -102,6 +102,8 @@ pub(crate) struct TopicCounters {
     pub(crate) follower_read: Traffic,
     /// Indexed by [`KeyOutcome`].
     key_outcomes: [AtomicU64; KeyOutcome::ALL.len()],
+    /// The keys that this node has deleted as a leader, because they had expired.
+    pub(crate) expired_keys: AtomicU64,
 }
 
 /// What became of one conditional write, one key of a get, or one request for history.
@@ -147,6 +149,7 @@ pub(crate) struct Traffic {
 }
 
 /// The handle through which one partition's leader counts what it stores.
+#[derive(Clone)]
 pub struct PartitionMetrics {
     node: Arc<Metrics>,
     topic: Arc<TopicCounters>,
@@ -303,6 +306,10 @@ impl PartitionMetrics {
     /// Starts to time an entry with `bytes` of batches.
     pub(crate) fn start_entry(&self, bytes: usize) -> ProposedEntry {
         ProposedEntry { at: self.node.clock.now(), bytes }
+    }
+
+    pub(crate) fn record_expired_keys(&self, keys: u32) {
+        self.topic.expired_keys.fetch_add(keys.into(), Relaxed);
     }
 
     /// Counts an entry that has stored `records`.

@@ -255,6 +255,11 @@ impl Sequencer {
         if !is_new && !planted(Bug::ConditionBeforeDuplicate) {
             return Verdict::Admit;
         }
+        self.check_keys(conditions)
+    }
+
+    /// Checks conditions against all records that were admitted, for a batch that the leader writes itself.
+    pub fn check_keys(&mut self, conditions: &Conditions) -> Verdict {
         let end = if planted(Bug::KeysIgnoreInFlight) { self.committed } else { self.next_offset };
         self.recent_keys.check(conditions, self.committed, end)
     }

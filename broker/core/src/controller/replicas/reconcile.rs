@@ -35,7 +35,7 @@ use crate::{
         placement::disk_pressure::DiskPressure,
     },
     groups::{Shard, ShardOptions},
-    partition::{BatchOpener, Claims, PartitionSet, SetOptions},
+    partition::{BatchOpener, Claims, LevelSource, PartitionSet, SetOptions},
     raft::{
         AppliedMachine, Group, GroupError, GroupOptions,
         recovery::{rebuild::StoredGroup, replica_tombstone},
@@ -348,6 +348,7 @@ impl Reconciler {
                 disk: self.node.admission.disk.clone(),
                 clock: self.node.clock.clone(),
                 claims: CatalogClaims::of(&self.node.catalog),
+                level: level_of(&self.node.catalog),
                 tasks: tasks.clone(),
                 node_budget: self.node.admission.node_budget.clone(),
                 node_budget_bytes: self.node.config.limits.node_in_flight_bytes.as_usize(),
@@ -533,4 +534,9 @@ impl Claims for CatalogClaims {
     fn replaced_by(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch> {
         self.0.read().producers().by_id(id)?.replaces(id, epoch)
     }
+}
+
+fn level_of(catalog: &ReplicatedCatalog) -> LevelSource {
+    let machine = catalog.group().machine().clone();
+    Arc::new(move || machine.read().feature_level())
 }

@@ -5,6 +5,7 @@
 
 use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
 
+use busbar_delivery::key_expiry;
 use busbar_machine::partition::{BatchSummary, SetMachine, records::OpenBatch};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{LogIndex, LogPosition, Offset, compaction::KeyHash};
@@ -363,7 +364,9 @@ impl Builder {
 fn rows_of(batch: &OpenBatch, entry: &Entry, partition: u32) -> Vec<Row> {
     let rows = batch.records().filter_map(|record| {
         let key = Key { hash: KeyHash::of(record.key?), partition };
-        Some(Row { key, offset: record.offset, is_tombstone: record.is_tombstone, place: Place::of(&record, entry) })
+        let is_tombstone = record.is_tombstone;
+        let expires_ms = if is_tombstone { None } else { key_expiry::expiry_ms(|name| record.header(name)) };
+        Some(Row { key, offset: record.offset, is_tombstone, expires_ms, place: Place::of(&record, entry) })
     });
     rows.collect()
 }

@@ -25,8 +25,17 @@ pub struct Lookup {
     pub versions: Vec<Option<Offset>>,
 }
 
-/// [`Lookup::as_of`], and the last record of each key that is not absent.
-type LastRecords = (Offset, Vec<Option<Located>>);
+/// The last record of a key that is not absent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastValue {
+    /// Where the record is.
+    pub record: Located,
+    /// When the key expires, in milliseconds since the Unix epoch. It stays in the index until it has a tombstone.
+    pub expires_ms: Option<i64>,
+}
+
+/// [`Lookup::as_of`], and the value of each key that is not absent.
+type LastValues = (Offset, Vec<Option<LastValue>>);
 
 /// The key index of one partition on this node.
 #[derive(Clone, Copy)]
@@ -58,7 +67,16 @@ impl<'a> PartitionKeys<'a> {
     }
 
     /// Like [`Self::lookup`], with the place of each record.
-    pub(crate) async fn locate(&self, keys: &[KeyHash]) -> Result<LastRecords, Refusal> {
+    pub(crate) async fn locate(&self, keys: &[KeyHash]) -> Result<(Offset, Vec<Option<Located>>), Refusal> {
+        let (as_of, values) = self.values(keys).await?;
+        Ok((as_of, values.into_iter().map(|value| Some(value?.record)).collect()))
+    }
+
+    /// Like [`Self::lookup`], with the place and the expiry of each record.
+    ///
+    /// # Errors
+    /// `KEY_INDEX_UNAVAILABLE`.
+    pub async fn values(&self, keys: &[KeyHash]) -> Result<LastValues, Refusal> {
         for _ in 0..ATTEMPTS_MAX {
             if let Some(found) = self.try_locate(keys).await? {
                 return Ok(found);
@@ -74,7 +92,7 @@ impl<'a> PartitionKeys<'a> {
         place::read(self.index.group.log(), places.split_off(&log_start)).await
     }
 
-    async fn try_locate(&self, keys: &[KeyHash]) -> Result<Option<LastRecords>, Refusal> {
+    async fn try_locate(&self, keys: &[KeyHash]) -> Result<Option<LastValues>, Refusal> {
         let in_tail = |tail: &Tail, as_of: Offset| -> Vec<Option<Found>> {
             let last = |hash: &KeyHash| tail.newest_first(self.key(*hash)).find(|row| row.offset < as_of);
             keys.iter().map(last).map(|row| row.map(Row::found)).collect()
@@ -94,7 +112,8 @@ impl<'a> PartitionKeys<'a> {
         }
 
         let is_present = |row: &Found| !row.is_tombstone && row.offset >= snapshot.retained.start;
-        Ok(Some((as_of, found.into_iter().map(|row| row.filter(is_present).map(Found::located)).collect())))
+        let value = |row: Found| LastValue { record: row.located(), expires_ms: row.expires_ms };
+        Ok(Some((as_of, found.into_iter().map(|row| row.filter(is_present).map(value)).collect())))
     }
 
     /// At most `limit` of the key's retained records within `offsets`, tombstones included. A compacted topic has

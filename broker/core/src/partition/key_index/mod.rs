@@ -34,7 +34,7 @@ use tokio::sync::{Notify, watch};
 pub(crate) use self::place::SingleRecord;
 use self::{builder::Builder, tail::Tail};
 pub use self::{
-    lookup::{Lookup, PartitionKeys},
+    lookup::{LastValue, Lookup, PartitionKeys},
     place::{Located, Place},
     store::KeyIndexStore,
 };

@@ -1,11 +1,12 @@
 //! The stored rows of one group's key index. All numbers are big-endian.
 //!
 //! ```text
-//!   'r' group hash partition !offset    is_tombstone [place]           a record; a key's newest comes first
-//!   'r' group hash partition 0          is_tombstone offset [place]    a key's last record, in a compacted topic
+//!   'r' group hash partition !offset    kind [place]                   a record; a key's newest comes first
+//!   'r' group hash partition 0          kind offset [place]            a key's last record, in a compacted topic
 //!   'm' group                           the manifest, which is written atomically with its rows
 //!   'd' group, 'e' group                deleted rows wait for their erasure; that erasure has begun
 //! ```
+//! The kind is 0 for a value, 1 for a tombstone, or 2 and a time for a value whose key expires.
 //! A record costs one row, and the search for a key's last record is one seek behind a Bloom filter.
 
 use std::{
@@ -31,6 +32,9 @@ pub(super) const DELETED: u8 = b'd';
 pub(super) const ERASING: u8 = b'e';
 /// An index with another format is built again.
 const FORMAT: u64 = 1;
+const VALUE: u8 = 0;
+const TOMBSTONE: u8 = 1;
+const EXPIRING_VALUE: u8 = 2;
 const GROUP_BYTES: usize = 9;
 const KEY_BYTES: usize = INDEX_PREFIX_BYTES + 8;
 /// About what a row takes on the disk.
@@ -54,12 +58,14 @@ pub(super) struct Row {
     pub(super) key: Key,
     pub(super) offset: Offset,
     pub(super) is_tombstone: bool,
+    /// When the key expires, in milliseconds since the Unix epoch. A tombstone has no such time.
+    pub(super) expires_ms: Option<i64>,
     pub(super) place: Option<Place>,
 }
 
 impl Row {
     pub(super) fn found(self) -> Found {
-        Found { offset: self.offset, is_tombstone: self.is_tombstone, place: self.place }
+        Found { offset: self.offset, is_tombstone: self.is_tombstone, expires_ms: self.expires_ms, place: self.place }
     }
 }
 
@@ -68,6 +74,8 @@ impl Row {
 pub(super) struct Found {
     pub(super) offset: Offset,
     pub(super) is_tombstone: bool,
+    /// When the key expires, in milliseconds since the Unix epoch. A tombstone has no such time.
+    pub(super) expires_ms: Option<i64>,
     place: Option<Place>,
 }
 
@@ -249,7 +257,13 @@ impl Rows {
 
     fn encode(&self, row: Row) -> Pair {
         let mut value = Vec::with_capacity(VALUE_BYTES);
-        value.push(u8::from(row.is_tombstone));
+        match row.expires_ms {
+            Some(expires_ms) => {
+                value.push(EXPIRING_VALUE);
+                value.extend_from_slice(&expires_ms.to_be_bytes());
+            }
+            None => value.push(if row.is_tombstone { TOMBSTONE } else { VALUE }),
+        }
         if self.is_compacted {
             value.extend_from_slice(&row.offset.get().to_be_bytes());
         }
@@ -270,13 +284,18 @@ impl Rows {
 fn decode(key: &[u8], value: &[u8]) -> Option<(usize, Found)> {
     let (prefix, suffix) = key.split_last_chunk::<8>().filter(|_| key.len() == KEY_BYTES)?;
     let partition = u32::from_be_bytes(*prefix.last_chunk::<4>()?) as usize;
-    let (flag, rest) = value.split_first().filter(|(flag, _)| **flag <= 1)?;
+    let (&kind, rest) = value.split_first()?;
+    let (expires_ms, rest) = match kind {
+        VALUE | TOMBSTONE => (None, rest),
+        EXPIRING_VALUE => rest.split_first_chunk::<8>().map(|(time, rest)| (Some(i64::from_be_bytes(*time)), rest))?,
+        _ => return None,
+    };
     let (offset, place) = match u64::from_be_bytes(*suffix) {
         0 => rest.split_first_chunk::<8>().map(|(offset, place)| (u64::from_be_bytes(*offset), place))?,
         inverted => (!inverted, rest),
     };
     let place = if place.is_empty() { None } else { Some(Place::decode(place)?) };
-    Some((partition, Found { offset: Offset::new(offset), is_tombstone: *flag == 1, place }))
+    Some((partition, Found { offset: Offset::new(offset), is_tombstone: kind == TOMBSTONE, expires_ms, place }))
 }
 
 pub(super) fn group_key(kind: u8, group: GroupId) -> Vec<u8> {

@@ -92,6 +92,8 @@ pub enum WriteOutcome {
 struct Ticket {
     position: usize,
     checks: Vec<KeyCheck>,
+    /// The key of each check.
+    keys: Vec<Bytes>,
     count: BatchCount,
     /// See [`ConditionalWrite::doubt_ms`]. Set only if an eviction of the producer would make the batch look new.
     doubt_ms: Option<u32>,
@@ -102,6 +104,8 @@ struct Write {
     position: usize,
     batch: PublishBatch,
     checks: Vec<KeyCheck>,
+    /// The key of each check.
+    keys: Vec<Bytes>,
     /// Counts the write, and settles its payment. A mismatch is no failure, and is not counted.
     settle: Box<dyn FnOnce(&PublishResult) + Send>,
 }
@@ -170,9 +174,10 @@ impl PublishHandler {
             let is_first =
                 may_repeat && header_of(&write.batch.clone().into()).is_some_and(|it| it.base_sequence.get() == 0);
             let doubt_ms = is_first.then_some(write.doubt_ms);
+            let keys = write.conditions.iter().map(|condition| condition.key.clone()).collect();
             match call.accept(write, deadline_unix_ms, &guard, &may_read).await {
                 Ok((batch, checks)) => {
-                    let reply = Ticket { position, checks, count, doubt_ms };
+                    let reply = Ticket { position, checks, keys, count, doubt_ms };
                     released.extend(throttle.offer(Publish { topic, partition, batch, reply }));
                 }
                 Err(refusal) => call.refuse_early(position, count, refusal),
@@ -346,7 +351,7 @@ impl<'a> Call<'a> {
     async fn store(&mut self, mut released: Vec<Released<Ticket>>) {
         self.refuse_undetectable_retries(&mut released);
         let mut writes = Vec::with_capacity(released.len());
-        for (Publish { topic, batch, reply: Ticket { position, checks, count, .. }, .. }, decision) in released {
+        for (Publish { topic, batch, reply: Ticket { position, checks, keys, count, .. }, .. }, decision) in released {
             match decision {
                 Ok(receipt) => {
                     let record = self.handler.recorder(topic);
@@ -355,7 +360,7 @@ impl<'a> Call<'a> {
                         receipt.settle(result);
                         count.finish(result);
                     });
-                    writes.push(Write { position, batch, checks, settle });
+                    writes.push(Write { position, batch, checks, keys, settle });
                 }
                 Err(refusal) => self.refuse_early(position, count, refusal),
             }
@@ -387,32 +392,40 @@ impl<'a> Call<'a> {
         self.refuse_all(round.writes.into_iter().map(|(write, _)| write).collect(), &busy);
     }
 
-    /// Reads the versions for all conditions with one lookup.
+    /// Reads the versions for all conditions with one lookup. Keys that have expired are deleted first.
     async fn look_up(&self, mut writes: Vec<Write>) -> Round {
-        let keys: Vec<KeyHash> = writes.iter().flat_map(|write| &write.checks).map(|check| check.key).collect();
+        let keys: Vec<Bytes> = writes.iter().flat_map(|write| &write.keys).cloned().collect();
         if keys.is_empty() {
             return Round { writes: writes.into_iter().map(|write| (write, None)).collect(), lookup_error: None };
         }
 
         let lookup = self.replica.open_lookup();
-        let found = async { self.replica.key_index()?.lookup(&keys).await }.await;
+        let found = self.replica.locate_unexpired(&keys).await;
         // Without a result, the lookup covers no record.
-        let (as_of, versions, lookup_error) = match found {
-            Ok(found) => (found.as_of, found.versions, None),
+        let (as_of, records, lookup_error) = match found {
+            Ok((as_of, records)) => (as_of, records, None),
             Err(refusal) => (Offset::ZERO, vec![None; keys.len()], Some(refusal)),
         };
-        for (check, version) in writes.iter_mut().flat_map(|write| &mut write.checks).zip(versions) {
-            check.looked_up = version;
+        for (check, record) in writes.iter_mut().flat_map(|write| &mut write.checks).zip(records) {
+            check.looked_up = record.map(|record| record.offset);
         }
 
         let (log_start, _) = self.replica.bounds();
         let prepare = |write: Write| {
-            let conditions = Conditions { as_of, log_start, checks: write.checks.clone() };
+            let mut conditions = Conditions { as_of, log_start, checks: write.checks.clone() };
+            if lookup_error.is_some() {
+                // The sequencer may know a recent version, but only a lookup tells whether that has expired.
+                conditions
+                    .checks
+                    .iter_mut()
+                    .for_each(|check| check.expected = check.expected.and(Some(FOREIGN_VERSION)));
+            }
             let prepared =
                 (!write.checks.is_empty()).then(|| PreparedConditions { conditions, _lookup: lookup.clone() });
             (write, prepared)
         };
-        Round { writes: writes.into_iter().map(prepare).collect(), lookup_error }
+        let writes = writes.into_iter().map(prepare).collect();
+        Round { writes, lookup_error }
     }
 
     /// Passes the writes to the sequencer, and waits for its responses. Returns the writes whose conditions were not

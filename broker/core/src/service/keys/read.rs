@@ -212,9 +212,8 @@ fn check_keys(keys: &[Bytes], partition: PartitionId, partitions: u32) -> Result
 impl Call<'_> {
     async fn get(mut self, request: &GetKeys) -> Result<LastRecords, Refusal> {
         let incarnation = self.incarnation;
-        let hashes: Vec<KeyHash> = request.keys.iter().map(|key| KeyHash::of(key)).collect();
         loop {
-            let (_, last) = self.replica.key_index()?.locate(&hashes).await?;
+            let (_, last) = self.replica.locate_unexpired(&request.keys).await?;
             let (log_start, _) = self.replica.bounds();
             if request.versions_only {
                 let without_record = |Located { offset, .. }| LastRecord { offset, batch: Bytes::new() };
@@ -259,7 +258,7 @@ impl Call<'_> {
 
         loop {
             let index = self.replica.key_index()?;
-            let (as_of, last) = index.locate(&[hash]).await?;
+            let (as_of, last) = self.replica.locate_unexpired(std::slice::from_ref(&request.key)).await?;
             let current = last.first().copied().flatten();
             // The page must not be newer than the version beside it.
             let range = request.offsets.start..request.offsets.end.min(as_of);

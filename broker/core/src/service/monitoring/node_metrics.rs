@@ -77,6 +77,8 @@ fn export_topics(node: &LocalNode, out: &mut Exposition) {
 
     let help = "Writes of `publish_if`, keys of `get` and pages of `history`, by outcome.";
     out.counters("busbar_key_operations_total", help, key_operations(&topics));
+    let help = "Keys that this node has deleted as a leader, because they had expired.";
+    out.counters("busbar_key_expiries_total", help, key_expiries(&topics));
     let help = "Time of a successful read by key, including the confirmation of leadership and waits for rate limits.";
     out.histogram("busbar_key_read_duration_seconds", help, node.metrics.key_read_duration.snapshot());
 
@@ -123,6 +125,13 @@ fn key_operations(topics: &[(String, Arc<TopicCounters>)]) -> Vec<(Labels, u64)>
         }
     }
     series
+}
+
+/// A topic has a series only once a key has expired. [`OTHER_TOPICS`] always has one, so that no sum is empty.
+fn key_expiries(topics: &[(String, Arc<TopicCounters>)]) -> Vec<(Labels, u64)> {
+    let counts = topics.iter().map(|(name, counters)| (name, counters.expired_keys.load(Relaxed)));
+    let shown = counts.filter(|(name, count)| *count > 0 || *name == OTHER_TOPICS);
+    shown.map(|(name, count)| (vec![("topic", name.clone())], count)).collect()
 }
 
 /// One series for each topic and reason. The `common` reasons have one under [`OTHER_TOPICS`] even without an error.
