@@ -38,6 +38,7 @@ note "Real processes, 30 kills" "$bin/busbar-chaos" --seed 1 --minutes 1 --kills
 note "Real processes, shared groups" "$bin/busbar-chaos" --raft-groups 2 --minutes 2
 note "Simulated transactions" "$bin/busbar-sim" --transactions --seeds 200
 note "Simulated keys and locks" "$bin/busbar-sim" --keys --seeds 200
+note "Simulated scheduled records" "$bin/busbar-sim" --scheduled --seeds 200 --from 2500
 note "Simulated remote storage" "$bin/busbar-sim" --remote --seeds 200
 note "Real processes, transfers" "$bin/busbar-chaos" --transfers --kills 30
 note "Long tests" env TEST_PROGRAMS="$CARGO_TARGET_DIR/quick" \

@@ -182,6 +182,9 @@ struct RunArgs {
     /// Also race for the keys of topics with a key index and for a lock, and check that the calls are linearizable
     #[arg(long, conflicts_with_all = ["hours", "replicated", "upgrade"])]
     keys: bool,
+    /// Also schedule records and timers for a group and a queue, and check that none is early, lost or cancelled
+    #[arg(long, conflicts_with_all = ["hours", "replicated"])]
+    scheduled: bool,
     /// Instead, rehearse a mishap with the bucket and then a restore; no other option but --planted applies
     #[arg(long, value_enum, value_name = "MISHAP", num_args = 0..=1, default_missing_value = "any")]
     drill: Option<Drill>,
@@ -231,6 +234,7 @@ impl RunArgs {
             has_kafka: self.kafka.unwrap_or(SimRng::new(seed ^ 0xcafca).percent(KAFKA_PERCENT)),
             has_transactions: self.transactions == Some(true),
             has_keys: self.keys,
+            has_scheduled: self.scheduled,
             queue: None,
             remote: None,
         };
@@ -281,6 +285,7 @@ impl RunArgs {
     fn draw_layout(&self, load: &mut Load, mut rng: SimRng) {
         let needs_fsync = load.has_transactions
             || load.has_keys
+            || load.has_scheduled
             || [self.kubernetes, self.placement, self.upgrade].contains(&Some(true))
             || self.healing;
         if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) && !needs_fsync {
@@ -333,6 +338,7 @@ impl RunArgs {
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
         arguments.extend(self.keys.then(|| "--keys".to_owned()));
+        arguments.extend(self.scheduled.then(|| "--scheduled".to_owned()));
         arguments.extend(self.healing.then(|| "--healing".to_owned()));
         arguments.extend(self.placement.map(|placement| format!("--placement={placement}")));
         arguments.extend(self.upgrade.map(|upgrade| format!("--upgrade={upgrade}")));

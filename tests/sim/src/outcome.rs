@@ -26,6 +26,8 @@ pub struct Outcome {
     pub queues: BTreeMap<String, u64>,
     /// The results of the calls on keys and locks.
     pub keys: BTreeMap<String, u64>,
+    /// What happened to the scheduled records.
+    pub scheduled: BTreeMap<String, u64>,
     /// What happened in the bucket.
     pub remote: BTreeMap<String, u64>,
     /// What happened.

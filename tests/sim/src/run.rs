@@ -8,6 +8,7 @@ mod keys;
 mod operations;
 mod placement;
 mod remote;
+mod scheduled;
 mod upgrade;
 
 use std::{thread, time::Duration};
@@ -134,6 +135,7 @@ fn run_here(options: &Options) -> Outcome {
         transactions: transactions.counts,
         queues: std::mem::take(&mut run.workload.queue.lock().counts),
         keys: run.workload.key_counts(),
+        scheduled: std::mem::take(&mut run.workload.scheduled.lock().counts),
         remote: run.workload.bucket.iter().flat_map(|bucket| std::mem::take(&mut bucket.audit().counts)).collect(),
         timeline: run.timeline,
     };
@@ -185,7 +187,7 @@ impl Run {
         }
         let may_rot = rounds.iter().flat_map(|round| &round.plan).any(|fault| fault.kind.corrupts());
         self.invariants = Invariants::new(may_rot);
-        if options.load.has_compaction || options.load.has_keys {
+        if options.load.has_compaction || options.load.has_keys || options.load.has_scheduled {
             self.world.machines.iter_mut().for_each(Machine::compact_often);
         }
         if options.load.has_transactions {
@@ -369,6 +371,7 @@ impl Run {
         let quiet = self.world.now() + if self.workload.load.has_policies { QUIET_WITH_POLICIES } else { QUIET };
         self.until(HEAL_LIMIT, "time passes", |run| run.world.now() >= quiet)?;
         self.finish_queue()?;
+        self.finish_scheduled()?;
         self.until(HEAL_LIMIT, "all transactions end", |run| unfinished_transactions(&run.world.machines).is_empty())?;
         self.verify_bucket()?;
         self.until(HEAL_LIMIT, "all replicas are caught up", |run| replicas::are_caught_up(&run.world.machines))?;
@@ -479,6 +482,7 @@ impl Run {
         self.restart_exited()?;
         if self.world.machines.iter().any(Machine::is_clock_ahead) {
             self.workload.queue.lock().clock_ahead_at = self.world.now();
+            self.workload.scheduled.lock().clock_ahead_at = Some(self.world.now());
         }
         self.world.step(self.restarts.iter().map(|(at, _)| *at).fold(latest, Duration::min));
         if self.workload.history.is_unmarked() {
@@ -509,7 +513,8 @@ impl Run {
         self.status.check(&self.world).map_err(Failure::Invariant)?;
         self.check_bucket()?;
         let of_queue = self.workload.queue.lock().violation.take();
-        of_queue.map_or_else(|| self.invariants.check(&self.world.machines), Err).map_err(Failure::Invariant)
+        let of_workload = of_queue.or_else(|| self.workload.scheduled.lock().violation.take());
+        of_workload.map_or_else(|| self.invariants.check(&self.world.machines), Err).map_err(Failure::Invariant)
     }
 
     /// Restarts exited processes, like a supervisor. A node that has lost its data is rejected by its peers and exits;

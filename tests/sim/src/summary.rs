@@ -35,6 +35,8 @@ pub struct Summary {
     pub queues: BTreeMap<String, u64>,
     /// The results of the calls on keys and locks.
     pub keys: BTreeMap<String, u64>,
+    /// What happened to the scheduled records.
+    pub scheduled: BTreeMap<String, u64>,
     /// What happened in the bucket.
     pub remote: BTreeMap<String, u64>,
     /// What the operator and the applications beside it did.
@@ -79,6 +81,7 @@ impl Summary {
             transactions: outcome.transactions.clone(),
             queues: outcome.queues.clone(),
             keys: outcome.keys.clone(),
+            scheduled: outcome.scheduled.clone(),
             remote: outcome.remote.clone(),
             operations: BTreeMap::new(),
             planned: outcome.planned,
@@ -104,6 +107,7 @@ impl Summary {
             (&other.transactions, &mut self.transactions),
             (&other.queues, &mut self.queues),
             (&other.keys, &mut self.keys),
+            (&other.scheduled, &mut self.scheduled),
             (&other.remote, &mut self.remote),
             (&other.operations, &mut self.operations),
             (&other.anomalies, &mut self.anomalies),
@@ -142,6 +146,7 @@ impl fmt::Display for Summary {
         writeln!(f, "transactions {}", list(&self.transactions))?;
         writeln!(f, "queues       {}", list(&self.queues))?;
         writeln!(f, "keys         {}", list(&self.keys))?;
+        writeln!(f, "scheduled    {}", list(&self.scheduled))?;
         writeln!(f, "remote       {}", list(&self.remote))?;
         writeln!(f, "operations   {}", list(&self.operations))?;
         writeln!(f, "anomalies    {}", list(&self.anomalies))?;

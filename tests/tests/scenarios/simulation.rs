@@ -209,6 +209,17 @@ fn calls_on_keys_are_linearizable_and_a_lock_has_one_holder() {
 
 #[test]
 #[ignore = "needs an optimised build"]
+fn scheduled_records_are_delivered_on_time_unless_they_are_cancelled() {
+    let light_load = "--pause-ms 1500 --policies false --kafka false --transactions=false --queues=false";
+    let output = simulate(&format!("--seed 1 --nodes 3 --seconds 15 --scheduled --upgrade {light_load} --json"));
+    let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
+    for count in ["scheduled-group", "scheduled-queue", "cancels", "replacements"] {
+        assert!(summary["scheduled"][count].as_u64() > Some(0), "{count}: {output}");
+    }
+}
+
+#[test]
+#[ignore = "needs an optimised build"]
 fn an_operator_loses_no_record_and_stops_no_work() {
     let actions = "rename,undelete,purge,recreate,grow,copy,trim,retention,quota,reset,pause,skip,evict,replay,abandon";
     let output = simulate(&format!("--seed 1 --nodes 3 --seconds 15 --operator {actions} --json"));

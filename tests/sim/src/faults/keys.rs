@@ -1,15 +1,15 @@
-//! The faults that only runs with key indexes have. They overlap with all others.
+//! The faults that only runs with indexes of keys or due times have. They overlap with all others.
 
 use std::{ops::Range, time::Duration};
 
 use super::{Fault, Kind, Victim};
-use crate::{net::MachineId, rng::SimRng, workload::KEYED};
+use crate::{net::MachineId, rng::SimRng, workload::Target};
 
 const PAUSE_MS: Range<u64> = 1_000..9_000;
 const LASTS_MS: Range<u64> = 100..3_000;
 
-/// Adds them to the plan of a fault phase of length `lasts`.
-pub fn add_key_faults(plan: &mut Vec<Fault>, rng: &mut SimRng, lasts: Duration, nodes: u8) {
+/// Adds them to the plan of a fault phase of length `lasts`. `topics` are those with an index.
+pub fn add_key_faults(plan: &mut Vec<Fault>, rng: &mut SimRng, lasts: Duration, nodes: u8, topics: &[Target]) {
     let mut at = rng.ms(PAUSE_MS);
     while at < lasts {
         let machine_id = MachineId(rng.within(1..u64::from(nodes) + 1) as u8);
@@ -19,7 +19,7 @@ pub fn add_key_faults(plan: &mut Vec<Fault>, rng: &mut SimRng, lasts: Duration, 
             2 => Kind::BlockedKeyIndex(machine_id),
             // The index resumes from its manifest.
             3 | 4 => Kind::Kill(Victim::Node(machine_id)),
-            _ => Kind::MoveTopic(rng.pick(&KEYED).name),
+            _ => Kind::MoveTopic(rng.pick(topics).name),
         };
         plan.push(Fault { at, lasts: rng.ms(LASTS_MS), kind });
         at += rng.ms(PAUSE_MS);

@@ -77,6 +77,7 @@ impl Run {
             }
             self.read_restored(&workload, &bucket, complete_until_ms)?;
         }
+        self.finish_restored_scheduled(&workload)?;
         bucket.audit().take_violation().map_err(Failure::Invariant)
     }
 
@@ -133,7 +134,7 @@ impl Run {
     }
 
     /// Like [`Self::until`], without the invariants.
-    fn await_unchecked(&mut self, what: &str, condition: impl Fn(&Self) -> bool) -> Result<(), Failure> {
+    pub(super) fn await_unchecked(&mut self, what: &str, condition: impl Fn(&Self) -> bool) -> Result<(), Failure> {
         let end = self.world.now() + 2 * HEAL_LIMIT;
         while !condition(self) {
             if self.world.now() > end {

@@ -25,9 +25,10 @@ const DOWN_FOR: Duration = Duration::from_millis(100);
 
 impl Run {
     pub(super) fn plan_key_faults(&self, rounds: &mut [Round], rng: &mut SimRng) {
-        if self.workload.load.has_keys {
+        let topics = self.workload.load.indexed_topics();
+        if !topics.is_empty() {
             for round in rounds {
-                add_key_faults(&mut round.plan, rng, round.fault_phase, self.world.machines.len() as u8);
+                add_key_faults(&mut round.plan, rng, round.fault_phase, self.world.machines.len() as u8, &topics);
             }
             if rng.percent(SMALL_BOUNDS_PERCENT) {
                 busbar_planted::shrink_bounds();

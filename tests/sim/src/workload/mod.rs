@@ -16,6 +16,7 @@ mod producer;
 mod progress;
 mod queues;
 mod restored;
+mod scheduled;
 mod sends;
 mod states;
 mod topics;
@@ -48,6 +49,7 @@ pub use self::{
     progress::Progress,
     queues::{Ledger, QueueLoad, check_idle_queue, check_queue, wait_for_open_partitions},
     restored::{check_restored, delete_topics, restore},
+    scheduled::{ScheduleLedger, check_restored_scheduled, check_scheduled},
     sends::value_in,
     states::{check_restored_states, check_states},
     topics::{
@@ -100,6 +102,8 @@ pub struct Load {
     pub has_transactions: bool,
     /// Whether clients race for the keys of topics with a key index, and for a lock.
     pub has_keys: bool,
+    /// Whether a group and a queue consume scheduled records and timers.
+    pub has_scheduled: bool,
     /// The settings of a queue, if workers use one.
     pub queue: Option<QueueLoad>,
     /// The settings of remote storage, if the cluster has a bucket.
@@ -122,7 +126,14 @@ impl Load {
     pub fn all_partitions(&self) -> u32 {
         let of_queue = self.queue.map_or(0, |_| topics::JOBS_PARTITIONS + 1);
         let of_keys = if self.has_keys { 2 * self.keyed_partitions() + 1 } else { 0 };
-        self.partitions + self.targets().len() as u32 + self.compacted_partitions() + of_queue + of_keys
+        let of_scheduled = if self.has_scheduled { 2 * self.keyed_partitions() } else { 0 };
+        self.partitions + self.targets().len() as u32 + self.compacted_partitions() + of_queue + of_keys + of_scheduled
+    }
+
+    /// The topics with an index of keys or of due times.
+    pub fn indexed_topics(&self) -> Vec<Target> {
+        let keyed = KEYED.into_iter().filter(|_| self.has_keys);
+        keyed.chain([topics::REMINDERS, topics::TIMERS].into_iter().filter(|_| self.has_scheduled)).collect()
     }
 
     /// Whether the topic acknowledges from memory.
@@ -133,7 +144,8 @@ impl Load {
     /// The topics that get remote storage, in a run that has it.
     pub fn remote_topics(&self) -> impl Iterator<Item = Target> + use<> {
         let main = Some(Target { name: TOPIC, number: 0 });
-        [main, self.has_compaction.then_some(STATES), self.queue.map(|_| topics::JOBS)].into_iter().flatten()
+        let reminders = self.has_scheduled.then_some(topics::REMINDERS);
+        [main, self.has_compaction.then_some(STATES), self.queue.map(|_| topics::JOBS), reminders].into_iter().flatten()
     }
 
     /// The topics that policies and transactions may write to.
@@ -169,6 +181,10 @@ pub struct Workload {
     pub transactions: Arc<Mutex<TransactionLog>>,
     /// What happened to the jobs of the queue.
     pub queue: Arc<Mutex<Ledger>>,
+    /// What happened to the scheduled records.
+    pub scheduled: Arc<Mutex<ScheduleLedger>>,
+    /// Cancelled when their readers may stop.
+    scheduled_end: CancellationToken,
     /// The bucket, in a run with remote storage.
     pub bucket: Option<SimBucket>,
     /// Cancelled when no more records will be sent.
@@ -195,6 +211,8 @@ impl Workload {
             progress: Arc::new(Progress::new(load.partitions)),
             transactions: Arc::default(),
             queue: Arc::new(Mutex::new(Ledger::new(load.queue.unwrap_or_default()))),
+            scheduled: Arc::default(),
+            scheduled_end: CancellationToken::new(),
             bucket: None,
             stop: CancellationToken::new(),
             open: watch::Sender::new(false),
@@ -297,6 +315,9 @@ impl Workload {
         }
         if self.load.has_keys {
             keys::start(&self, &client).await;
+        }
+        if self.load.has_scheduled {
+            scheduled::start(&self, &client).await;
         }
         if self.load.has_policies {
             tokio::spawn(policies::run(self.clone()));

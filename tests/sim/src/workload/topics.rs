@@ -35,6 +35,10 @@ pub const KEYED: [Target; 3] = [
     Target { name: keys::LOCKS, number: PROBED.number + 1 + 2 * KEYED_PARTITIONS_MAX },
 ];
 pub(super) const KEYED_PARTITIONS_MAX: u32 = 2;
+/// The topics that only runs with scheduled records have.
+pub(super) const REMINDERS: Target =
+    Target { name: "reminders", number: KEYED[0].number + KEYED.len() as u32 * KEYED_PARTITIONS_MAX };
+pub(super) const TIMERS: Target = Target { name: "timers", number: REMINDERS.number + KEYED_PARTITIONS_MAX };
 /// The topics that only runs with policies or transactions have.
 pub(super) const TARGETS: [Target; 3] = [SPLIT, SHADOW, RESULTS];
 /// The most partitions of the main topic.
@@ -95,7 +99,8 @@ pub fn is_of_states(replica: &Replica) -> bool {
     (STATES.number..JOBS.number).contains(&number_of(replica))
 }
 
-/// Whether the partition with this number belongs to the queue or has a key index. Its records are not in the history.
+/// Whether the partition with this number belongs to the queue, or has a key index or scheduled records. Its records
+/// are not in the history.
 pub fn has_own_oracle(number: u32) -> bool {
     (JOBS.number..=DEAD_LETTERS.number).contains(&number) || number >= KEYED[0].number
 }
@@ -107,7 +112,8 @@ pub(super) fn key(number: u32) -> Key {
         let states = (0..STATES_PARTITIONS_MAX).map(|partition| Key::new(STATES.name, partition));
         let jobs = (0..JOBS_PARTITIONS).map(|partition| Key::new(JOBS.name, partition));
         let first = |target: Target| Key::new(target.name, 0);
-        let keyed = KEYED.into_iter().flat_map(|it| (0..KEYED_PARTITIONS_MAX).map(move |at| Key::new(it.name, at)));
+        let indexed = KEYED.into_iter().chain([REMINDERS, TIMERS]);
+        let keyed = indexed.flat_map(|it| (0..KEYED_PARTITIONS_MAX).map(move |at| Key::new(it.name, at)));
         let others = TARGETS.map(first).into_iter().chain(states).chain(jobs).chain([DEAD_LETTERS, PROBED].map(first));
         main.chain(others).chain(keyed).collect()
     });
