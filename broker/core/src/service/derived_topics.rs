@@ -91,7 +91,7 @@ pub(super) fn copies_of(catalog: &Catalog, origin: &Topic, may_alter: impl Fn(&s
     let copies = owned.filter(|(_, link)| matches!(link.role, Role::DeadLetters | Role::Replays));
     let following = copies.filter(|(topic, link)| match link.tie {
         Tie::Unapproved => may_alter(topic.name.as_str()),
-        Tie::Approved | Tie::Dedicated | Tie::Derived => !topic.stated.batch_limit,
+        Tie::Approved | Tie::Dedicated | Tie::Former | Tie::Derived => !topic.stated.batch_limit,
     });
     following.map(|(topic, _)| topic.clone()).collect()
 }

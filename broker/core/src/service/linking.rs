@@ -124,7 +124,7 @@ async fn find_tie(node: &LocalNode, topic: &Topic, role: Role, may_alter: bool) 
         links.filter(|link| link.role == role).map(|link| link.tie).max()
     });
     match closest {
-        Some(Tie::Dedicated | Tie::Derived) => Ok(Tie::Dedicated),
+        Some(Tie::Dedicated | Tie::Former | Tie::Derived) => Ok(Tie::Dedicated),
         // An operator has settled the matter, so a queue need not ask the leaders before each dead letter.
         Some(Tie::Approved) if topic.matches_patterns().is_some() => Ok(Tie::Approved),
         _ => Ok(if has_had_records(node, topic).await? { Tie::Approved } else { Tie::Dedicated }),

@@ -71,7 +71,7 @@ use self::{
 };
 
 pub use acls::{
-    Access, AclCommand, Acls, Alias, AnyRule, Decision, DerivedTopic, Effect, KafkaAcl, KafkaRule, Operation,
+    Access, AclCommand, Acls, Alias, AnyRule, Decision, Derivations, DerivedTopic, Effect, KafkaAcl, KafkaRule, Operation,
     PatternType, Permission, PrincipalTag, RULES_MAX, RULES_PER_COMMAND_MAX, Requester, ResourceType, Right, Rights,
     Rule, RuleId, Subject, is_replay_producer,
 };

@@ -10,7 +10,7 @@ use busbar_proto::{
 };
 
 use super::{
-    Access, AclCommand, Applied, BucketCommand, Catalog, Changed, Claim, Command, Decision, Demand, FeatureLevel,
+    Access, AclCommand, Applied, BucketCommand, Catalog, Changed, Claim, Command, Decision, Demand, Derivations, FeatureLevel,
     Growth, Load, NODES_MAX, NewTopic, Outcome, PARTITIONS_MAX, PlacedSet, PrincipalTag, Properties, REPLICAS_DEFAULT,
     Reassignment, ReplicaChange, Requester, Room, SweepCommand, Targets, Topic, TopicConfig, TopicKind, USERS_MAX,
     Unchanged, UserChange, UserCommand, bucket::EVIDENCE_BYTES_MAX, count, drain, refusal, replica_counts,
@@ -123,9 +123,9 @@ impl Catalog {
     }
 
     /// Like [`Rights::decide`](super::Rights::decide), and also allows a relay's producer name unless another principal
-    /// has it.
+    /// has it. Visits every topic, so it is not for each request.
     pub fn decide<'a>(&'a self, requester: impl Into<Requester<'a>>, access: Access<'_>) -> Decision<'a> {
-        self.acls.rights_of(requester.into()).decide_with(access, Some(&self.producers))
+        self.acls.rights_of(requester.into()).decide_with(access, &Derivations::of(&self.topics), Some(&self.producers))
     }
 
     pub(super) fn raise_level(&mut self, level: FeatureLevel, supporting: &[NodeId]) -> Result<Applied, Refusal> {

@@ -15,7 +15,7 @@ const RIGHTS: [Right; 7] =
 const SHOP: &[&str] = &["allow shop publish orders*", "allow shop subscribe payments", "allow shop group shop-*"];
 
 /// Parses `EFFECT SUBJECT RIGHT [NAME]...`. The subject is a principal, or `@ROLE`.
-fn add(rule: &str) -> Command {
+pub(crate) fn add(rule: &str) -> Command {
     let words: Vec<&str> = rule.split_whitespace().collect();
     let effect = if words[0] == "allow" { Effect::Allow } else { Effect::Deny };
     let right = RIGHTS.into_iter().find(|right| right.as_str() == words[2]).unwrap();
@@ -112,9 +112,8 @@ fn a_journal_is_implied_only_by_a_right_on_the_original_topic() {
         ("allow a admin", true),
     ] {
         let catalog = with_rules(["allow a subscribe t", rule]);
-        let rights = catalog.acls().rights_of("a".into());
         for access in journal {
-            assert_eq!(rights.decide(access).is_allowed(), is_allowed, "{rule}: {access}");
+            assert_eq!(catalog.decide("a", access).is_allowed(), is_allowed, "{rule}: {access}");
         }
     }
 }

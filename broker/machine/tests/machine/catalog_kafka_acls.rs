@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use busbar_machine::catalog::{
     Access::*,
-    AclCommand, Alias, Catalog, Command, Effect, KafkaAcl,
+    AclCommand, Alias, Catalog, Command, Derivations, Effect, KafkaAcl,
     Operation::{self, Alter, AlterConfigs, Delete, DescribeConfigs},
     PatternType, PrincipalTag, RULES_MAX, Requester, ResourceType,
 };
@@ -88,9 +88,10 @@ fn a_replay_topic_is_protected_as_its_origin_is() {
 
     // Where a resource without ACLs is open to all, the origin's ACLs close the replay topic.
     let catalog = with(&[], &["allow b All Topic t"]);
+    let derivations = Derivations::of(catalog.topics());
     for access in [Publish(REPLAYS), Subscribe(REPLAYS), DescribeTopic(REPLAYS)] {
-        assert!(!catalog.acls().rights_of("a".into()).allows_by_default(access), "{access}");
-        assert!(catalog.acls().rights_of("b".into()).allows_by_default(access), "{access}");
+        assert!(!catalog.acls().rights_of("a".into()).allows_by_default(access, &derivations), "{access}");
+        assert!(catalog.acls().rights_of("b".into()).allows_by_default(access, &derivations), "{access}");
     }
     assert!(catalog.acls().all()[0].bears_on_topic(REPLAYS));
 }

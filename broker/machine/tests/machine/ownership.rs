@@ -1,7 +1,8 @@
 //! Tests of the ownership table: its links, what follows from them, and the migration from feature level 14.
 
 use busbar_machine::catalog::{
-    Backup, Catalog, Command, CompanionUpload, ConfigChange, Deletion, DerivedTopic,
+    Access::{Producer, Publish, ReadBack, Subscribe},
+    Backup, Catalog, Command, CompanionUpload, ConfigChange, Deletion, Derivations, DerivedTopic,
     FeatureLevel::{self, V14, V15},
     Linking, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig, TopicKind,
     TrashCommand,
@@ -12,7 +13,7 @@ use busbar_proto::{
     limits::BATCH_BYTES_DEFAULT,
 };
 
-use crate::catalog_placement::Cluster;
+use crate::{catalog_acls::{add, assert_decides}, catalog_placement::Cluster};
 
 /// The catalogs in the buckets of `tests/released/level-*.tar.xz`.
 const RELEASED: [&str; 3] = [
@@ -127,6 +128,11 @@ impl Site {
             unreachable: Vec::new(),
             node_replicas_max: 99,
         })
+    }
+
+    fn rename(&mut self, from: &str, to: &str) {
+        let id = self.topic(from).id;
+        self.apply(Command::RenameTopic(Rename { id, from: from.into(), to: to.into(), number: self.0.version() }));
     }
 
     fn replicas<const N: usize>(&self, names: [&str; N]) -> [u32; N] {
@@ -248,14 +254,15 @@ fn check_migration(mut site: Site) {
     };
     let expected = released_decisions(&site.0);
     let settings_before = settings(&site.0);
-    let closed_before = site.0.topics().closed_leftovers();
+    // At level 14, rights go by names and leftovers, as in the release.
+    let derivations_before = Derivations::of(site.0.topics());
     assert_eq!(decisions(&site.0), expected);
     assert!(!String::from_utf8_lossy(&site.0.encode()).contains("ownership"));
 
     site.rise_to(V15);
     assert_eq!(decisions(&site.0), expected);
     assert_eq!(settings(&site.0), settings_before);
-    assert_eq!(site.0.topics().closed_leftovers(), closed_before);
+    assert_eq!(Derivations::of(site.0.topics()), derivations_before);
     assert!(String::from_utf8_lossy(&site.0.encode()).contains(r#""ownership":{"#));
 }
 
@@ -294,9 +301,9 @@ fn the_table_decides_as_the_last_release_on_each_kind_of_name() {
         ("orders", "theirs", CompanionUpload::Manual),
         ("early", "orders.dlq", CompanionUpload::Manual),
     ] {
-        let add =
+        let command =
             RelationCommand::AddCompanion { topic: site.topic(owner).id, companion: name.parse().unwrap(), upload };
-        site.apply(Command::Relation(add));
+        site.apply(Command::Relation(command));
     }
     site.apply(Command::DeleteTopic { name: "gone".to_owned(), id: None });
     check_migration(site);
@@ -326,14 +333,110 @@ fn a_shared_topic_stays_linked_and_hidden_when_its_owner_is_renamed() {
     let mut site = Site::at(V15);
     site.create(&["t", "t.dlq", "other"]);
     site.link("other", Role::DeadLetters, "t.dlq", Tie::Approved);
-    let id = site.topic("t").id;
-    site.apply(Command::RenameTopic(Rename { id, from: "t".to_owned(), to: "u".to_owned(), number: 1 }));
+    site.rename("t", "u");
 
     let letters = site.topic("t.dlq");
     let owners = site.0.topics().owners_of(letters.id).map(|(owner, link)| (owner.name.as_str(), link.tie));
-    assert_eq!(Vec::from_iter(owners), [("u", Tie::Dedicated), ("other", Tie::Approved)]);
+    assert_eq!(Vec::from_iter(owners), [("u", Tie::Former), ("other", Tie::Approved)]);
     assert!(site.0.hides_from_patterns(letters));
     assert_eq!(site.0.topics().leftovers_of("t"), [letters]);
+}
+
+/// A site on which `team` may do all that a service does with the topics `t*`, and `others` with `other` and `u`.
+fn site_with_rules(topics: &[&str]) -> Site {
+    let mut site = Site::at(V15);
+    site.create(topics);
+    for (principal, names) in [("team", "t*"), ("others", "other u")] {
+        site.apply(add(&format!("allow {principal} subscribe {names}")));
+        site.apply(add(&format!("allow {principal} publish {names}")));
+        site.apply(add(&format!("allow {principal} group g")));
+    }
+    site
+}
+
+#[test]
+fn rights_follow_only_the_derived_link_of_a_topic_that_exists() {
+    let replays = "t.for-group.g.replay";
+    let uses = [
+        Subscribe("t.dlq"),
+        ReadBack(replays),
+        Subscribe("t.dlq.replays"),
+        Publish("t.dlq.replays"),
+        Producer("dlq-replay.t.dlq"),
+        Subscribe(replays),
+        Publish(replays),
+    ];
+    let mut site = site_with_rules(&["t", "other"]);
+    assert_decides(&site.0, "team", &uses, &[]);
+
+    site.create(&["t.dlq", "t.dlq.replays", replays]);
+    site.link("other", Role::DeadLetters, "t.dlq", Tie::Dedicated);
+    site.link("other", Role::DeadLetters, replays, Tie::Unapproved);
+    assert_eq!(Derivations::of(site.0.topics()), Derivations::default(), "cached decisions stay valid");
+    assert_decides(&site.0, "team", &uses, &[]);
+    assert_decides(&site.0, "others", &[], &uses);
+
+    // The shared topics keep their names, and hold records of `u`.
+    site.rename("t", "u");
+    assert_decides(&site.0, "team", &[Publish("t.dlq")], &uses);
+    assert_decides(&site.0, "others", &[], &uses);
+    assert!(Derivations::of(site.0.topics()).cause_of_denial(Subscribe("t.dlq")).is_some());
+
+    site.apply(Command::DeleteTopic { name: "u".to_owned(), id: None });
+    assert_decides(&site.0, "team", &[], &uses);
+    site.apply(add("allow others subscribe t.dlq"));
+    assert_decides(&site.0, "others", &[Subscribe("t.dlq"), Subscribe("t.dlq.replays")], &[]);
+}
+
+#[test]
+fn no_choice_opens_the_dead_letters_of_a_deleted_topic() {
+    let reads = [Subscribe("t.dlq"), Subscribe("t.dlq.replays")];
+    let mut site = site_with_rules(&["t", "t.dlq", "t.dlq.replays", "theirs"]);
+    let id = site.topic("t").id;
+    let spared = vec![site.topic("t.dlq").id];
+    let deletion = Deletion { name: "t".into(), id, number: 1, principal: "ann".into(), now_ms: 7, spared };
+    site.apply(Command::Trash(TrashCommand::Delete(deletion)));
+    let version = site.0.version();
+    assert_decides(&site.0, "team", &[], &reads);
+
+    site.link("theirs", Role::DeadLetters, "t.dlq", Tie::Approved);
+    assert_decides(&site.0, "team", &[], &reads);
+
+    let undelete =
+        TrashCommand::Undelete { id, version, name: "t".into(), unreachable: Vec::new(), node_replicas_max: 99 };
+    site.apply(Command::Trash(undelete));
+    assert_decides(&site.0, "team", &reads, &[]);
+}
+
+#[test]
+fn dead_letters_from_the_trash_go_to_no_successor_of_a_renamed_owner() {
+    let mut site = site_with_rules(&["t", "t.dlq", "other"]);
+    site.link("other", Role::DeadLetters, "t.dlq", Tie::Dedicated);
+    site.rename("t", "u");
+    let id = site.topic("t.dlq").id;
+    let _undelete = site.trash("t.dlq");
+    let version = site.0.version();
+    site.create(&["t"]);
+    assert_eq!(site.0.check_undelete(id, version, "t.dlq").unwrap_err().reason, Reason::TopicExists);
+
+    // A name that the undelete states is meant to give its rights.
+    let name = "taken.dlq".to_owned();
+    let undelete = TrashCommand::Undelete { id, version, name, unreachable: Vec::new(), node_replicas_max: 99 };
+    site.apply(Command::Trash(undelete));
+    assert_decides(&site.0, "team", &[Subscribe("taken.dlq")], &[]);
+}
+
+#[test]
+fn an_earlier_topic_of_the_name_does_not_get_the_dead_letters_of_a_renamed_one() {
+    let mut site = site_with_rules(&["t", "other"]);
+    let undelete = site.trash("t");
+    site.create(&["t", "t.dlq"]);
+    site.link("other", Role::DeadLetters, "t.dlq", Tie::Dedicated);
+    let letters = site.topic("t.dlq").id;
+    site.rename("t", "u");
+
+    site.apply(undelete);
+    assert_decides(&site.0, "team", &[], &[Subscribe(site.0.topics().by_id(letters).unwrap().name.as_str())]);
 }
 
 #[test]

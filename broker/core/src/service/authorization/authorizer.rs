@@ -232,7 +232,7 @@ impl Authorizer {
         if !self.can_deny() || self.decide(requester, access, |verdict| verdict.is_allowed()) {
             return true;
         }
-        !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access)
+        !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access, &self.rules.derivations())
     }
 
     /// Whether a principal is no user, and no rule allows anything to it by name or to one of its roles.
@@ -259,7 +259,9 @@ impl Authorizer {
         }
 
         let rules = self.rules.current();
-        let is_named = |caller: Requester<'_>| match rules.rights_of(caller).decide(Access::Subscribe(dead_letters)) {
+        let derivations = self.rules.derivations();
+        let reading = Access::Subscribe(dead_letters);
+        let is_named = |caller: Requester<'_>| match rules.rights_of(caller).decide(reading, &derivations) {
             // No other native rule allows a dead-letter topic without its source.
             Decision::Allowed(_) => true,
             Decision::Kafka(rule) => rule.acl.name == dead_letters,
@@ -430,9 +432,11 @@ impl Authorizer {
     /// Whether a rule, or `security.admins`, lets the caller claim a producer name even if another principal has it.
     pub(crate) fn may_take_over(&self, context: &RequestContext, producer: &str) -> bool {
         let principal = context.caller.principal();
+        let rules = self.rules.current();
+        let derivations = self.rules.derivations();
         !self.is_enforcing()
             || self.is_configured_admin(principal)
-            || self.rules.current().rights_of(context.requester()).decide(Access::Producer(producer)).is_allowed()
+            || rules.rights_of(context.requester()).decide(Access::Producer(producer), &derivations).is_allowed()
     }
 
     /// Whether the node knows enough to decide this caller's requests. An admin can inspect a node without a quorum.
@@ -447,8 +451,7 @@ impl Authorizer {
             _ if let Some(id) = verdict.denying_rule() => {
                 Some(not_allowed(context, access, &format!("ACL rule {id} denies it")))
             }
-            _ if self.rules.closed_leftover(access).is_some() => {
-                let cause = "its origin is deleted, so it needs an administrator or a rule with its exact name";
+            _ if let Some(cause) = self.rules.derivations().cause_of_denial(access) => {
                 Some(not_allowed(context, access, cause))
             }
             _ => {
@@ -481,19 +484,13 @@ impl Authorizer {
         match access {
             Access::Producer(_) => self.node.catalog.read(|catalog| {
                 let rights = catalog.acls().rights_of(requester);
-                read(Verdict::ByRules(rights.decide_with(access, Some(catalog.producers()))))
+                let derivations = self.rules.derivations();
+                read(Verdict::ByRules(rights.decide_with(access, &derivations, Some(catalog.producers()))))
             }),
             _ => {
                 let rules = self.rules.current();
-                let rights = rules.rights_of(requester);
-                let decision = match (rights.decide(access), self.rules.closed_leftover(access)) {
-                    // The right on a deleted topic's name may be that of its next owner.
-                    (Decision::Allowed(rule), Some(topic)) if !names_exactly(rule, topic) => {
-                        rights.decide(Access::Admin)
-                    }
-                    (decision, _) => decision,
-                };
-                read(Verdict::ByRules(decision))
+                let derivations = self.rules.derivations();
+                read(Verdict::ByRules(rules.rights_of(requester).decide(access, &derivations)))
             }
         }
     }
@@ -528,10 +525,6 @@ impl Verdict<'_> {
             _ => None,
         }
     }
-}
-
-fn names_exactly(rule: &Rule, topic: &str) -> bool {
-    rule.permission.name.as_ref().is_some_and(|pattern| pattern.prefix().is_none() && pattern.matches(topic))
 }
 
 pub(super) fn not_allowed(context: &RequestContext, access: Access<'_>, cause: &str) -> Refusal {

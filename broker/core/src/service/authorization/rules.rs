@@ -1,11 +1,12 @@
-//! This node's copy of the ACL rules, and the means to confirm that it is current.
+//! This node's copy of the ACL rules and of what they need from the ownership table, and the means to confirm that
+//! it is current.
 //!
 //! The copy is outside the catalog's lock, so a handler may ask for a decision while it reads the catalog.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, AclCommand, Acls, Command, Operation, Outcome, RenamedTopics};
-use busbar_proto::{Reason, Refusal, TopicName};
+use busbar_machine::catalog::{AclCommand, Acls, Catalog, Command, Derivations, Outcome, RenamedTopics};
+use busbar_proto::{Reason, Refusal};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
@@ -28,23 +29,25 @@ const APPLIED_WAIT: Duration = Duration::from_secs(10);
 pub(super) struct LocalRules {
     node: Arc<LocalNode>,
     acls: watch::Sender<Arc<Acls>>,
-    /// The dead letters of deleted topics. Empty on an open node.
-    closed_leftovers: RwLock<BTreeSet<TopicName>>,
-    /// Rules go by name, so a rename changes decisions as a new rule does.
-    renamed: RwLock<RenamedTopics>,
+    topics: RwLock<TopicFacts>,
     is_confirmed: watch::Sender<bool>,
+}
+
+/// What decisions depend on besides the rules. A change of it is signalled like a new rule.
+#[derive(Default)]
+struct TopicFacts {
+    /// The version of the catalog that they are from.
+    version: Option<u64>,
+    /// Empty on an open node.
+    derivations: Arc<Derivations>,
+    /// Rules go by name, so a rename changes the decisions that are cached by id.
+    renamed: RenamedTopics,
 }
 
 impl LocalRules {
     pub(super) fn new(node: Arc<LocalNode>) -> Self {
         let acls = watch::Sender::new(node.catalog.read(|catalog| catalog.acls().clone()));
-        Self {
-            node,
-            acls,
-            renamed: RwLock::default(),
-            closed_leftovers: RwLock::default(),
-            is_confirmed: watch::Sender::new(false),
-        }
+        Self { node, acls, topics: RwLock::default(), is_confirmed: watch::Sender::new(false) }
     }
 
     pub(super) fn current(&self) -> Arc<Acls> {
@@ -55,13 +58,9 @@ impl LocalRules {
         self.acls.subscribe()
     }
 
-    /// The topic that `access` reads, if it has the dead letters of a deleted topic.
-    pub(super) fn closed_leftover<'a>(&self, access: Access<'a>) -> Option<&'a str> {
-        let (Access::Subscribe(topic) | Access::ReadBack(topic) | Access::OnTopic(Operation::Read, topic)) = access
-        else {
-            return None;
-        };
-        self.closed_leftovers.read().contains(topic).then_some(topic)
+    /// Call this after [`Self::current`], so that the result is at least as new as the rules.
+    pub(super) fn derivations(&self) -> Arc<Derivations> {
+        self.topics.read().derivations.clone()
     }
 
     /// Whether the node has caught up with the catalog since it started.
@@ -142,28 +141,34 @@ impl LocalRules {
     }
 
     fn refresh(&self) {
-        let is_open = self.node.config.security.mode() == SecurityMode::Open;
-        // The leftovers are stored under the catalog's lock, so that no older set replaces them, and before the rules,
-        // so that no new rule meets an older set.
-        let (latest, have_leftovers_changed) = self.node.catalog.read(|catalog| {
-            let leftovers = if is_open { BTreeSet::new() } else { catalog.topics().closed_leftovers() };
-            let mut stored = self.closed_leftovers.write();
-            let has_changed = *stored != leftovers;
-            *stored = leftovers;
-            (catalog.acls().clone(), has_changed)
-        });
-        let has_rename = self.node.catalog.read(|catalog| {
-            let renamed = catalog.topics().renamed();
-            let before = std::mem::replace(&mut *self.renamed.write(), renamed.clone());
-            before != renamed
-        });
+        // The facts are stored under the catalog's lock, so that no older ones replace them, and before the rules, so
+        // that no new rule meets older facts.
+        let (latest, have_facts_changed) =
+            self.node.catalog.read(|catalog| (catalog.acls().clone(), self.copy_topic_facts(catalog)));
         self.acls.send_if_modified(|acls| {
             let is_newer = latest.version() > acls.version();
             if is_newer {
                 *acls = latest;
             }
-            is_newer || have_leftovers_changed || has_rename
+            is_newer || have_facts_changed
         });
+    }
+
+    /// Returns whether they have changed.
+    fn copy_topic_facts(&self, catalog: &Catalog) -> bool {
+        // Each confirmation comes here, and must not visit every topic.
+        let version = Some(catalog.version());
+        if self.topics.read().version == version {
+            return false;
+        }
+
+        let is_open = self.node.config.security.mode() == SecurityMode::Open;
+        let derivations = if is_open { Derivations::default() } else { Derivations::of(catalog.topics()) };
+        let latest = TopicFacts { version, derivations: Arc::new(derivations), renamed: catalog.topics().renamed() };
+        let mut stored = self.topics.write();
+        let has_changed = stored.derivations != latest.derivations || stored.renamed != latest.renamed;
+        *stored = latest;
+        has_changed
     }
 }
 

@@ -193,7 +193,7 @@ impl Relations {
                 topic,
                 owners: Vec::from_iter(link.owner),
                 role: link.role,
-                tie: link.tie.min(Tie::Dedicated),
+                tie: if link.tie == Tie::Derived { Tie::Dedicated } else { link.tie },
                 // A restore gives each topic the replicas that it had, so a link adds none.
                 unreachable: Vec::new(),
                 node_replicas_max: 0,

@@ -6,11 +6,12 @@
 //! - Where only one kind applies to a caller, it alone decides.
 //! - A request that one kind denies is denied, whatever the other allows.
 //! - An ACL of Kafka implies none of the rights that a native rule implies, except those on replay topics.
+//! - A chosen or shared link implies no right.
 //! - No rule applies to a caller's own temporary transactional ids.
 //! - Only the admin right opens a topic that was set aside.
 
 use super::{
-    Access, Acls, Effect, KafkaRule, PrincipalTag, Rule, kafka_rights::KafkaRights, native_rights::NativeRights,
+    Access, Acls, Derivations, Effect, KafkaRule, PrincipalTag, Rule, kafka_rights::KafkaRights, native_rights::NativeRights,
 };
 use crate::{catalog::Producers, transaction::TransactionalId};
 
@@ -64,14 +65,14 @@ pub struct Rights<'a> {
 
 impl<'a> Rights<'a> {
     /// Decides a request.
-    pub fn decide(&self, access: Access<'_>) -> Decision<'a> {
-        self.decide_with(access, None)
+    pub fn decide(&self, access: Access<'_>, derivations: &Derivations) -> Decision<'a> {
+        self.decide_with(access, derivations, None)
     }
 
     /// Whether Kafka would allow the request with `allow.everyone.if.no.acl.found`. Native rules do not count.
-    pub fn allows_by_default(&self, access: Access<'_>) -> bool {
+    pub fn allows_by_default(&self, access: Access<'_>, derivations: &Derivations) -> bool {
         let access = if access.uses_topic_set_aside() { Access::Admin } else { access };
-        KafkaRights { rules: &self.kafka, open_unless_in: Some(self.all) }.decide(access).is_allowed()
+        KafkaRights { rules: &self.kafka, open_unless_in: Some(self.all), derivations }.decide(access).is_allowed()
     }
 
     /// Whether the cluster has ACLs of Kafka, and no native rule applies to the caller.
@@ -91,7 +92,17 @@ impl<'a> Rights<'a> {
 
     /// Decides a request by whichever kinds of rules apply to the caller. With `producers`, the catalog's producer
     /// names, native rules also let an outbox relay claim a name that is available to the caller.
-    pub fn decide_with(&self, access: Access<'_>, producers: Option<&Producers>) -> Decision<'a> {
+    pub fn decide_with(&self, access: Access<'_>, derivations: &Derivations, producers: Option<&Producers>) -> Decision<'a> {
+        match (self.by_rules(access, derivations, producers), derivations.closed_leftover(access)) {
+            // The right on a deleted topic's name may be that of its next owner.
+            (Decision::Allowed(rule), Some(topic)) if !names_exactly(rule, topic) => {
+                self.by_rules(Access::Admin, derivations, None)
+            }
+            (decision, _) => decision,
+        }
+    }
+
+    fn by_rules(&self, access: Access<'_>, derivations: &Derivations, producers: Option<&Producers>) -> Decision<'a> {
         let access = if access.uses_topic_set_aside() { Access::Admin } else { access };
         if let Access::Transaction(id) | Access::DescribeTransaction(id) = access
             && let Some(owner) = TransactionalId::temporary_owner(id)
@@ -100,12 +111,12 @@ impl<'a> Rights<'a> {
             return Decision::Unrestricted;
         }
 
-        let kafka = KafkaRights { rules: &self.kafka, open_unless_in: None };
+        let kafka = KafkaRights { rules: &self.kafka, open_unless_in: None, derivations };
         if self.is_kafka_only() {
             return kafka.decide(access);
         }
 
-        let native = NativeRights { principal: self.principal, rules: &self.native, limited_by: None };
+        let native = NativeRights { principal: self.principal, rules: &self.native, limited_by: None, derivations };
         let by_native = native.decide_with(access, producers);
         if self.kafka.is_empty() || matches!(by_native, Decision::Denied(_)) {
             return by_native;
@@ -122,4 +133,8 @@ impl<'a> Rights<'a> {
         // An ACL that allows does not reveal a resource on which native rules deny every right.
         if by_kafka.is_allowed() && native.hides(access) { by_native } else { by_kafka }
     }
+}
+
+fn names_exactly(rule: &Rule, topic: &str) -> bool {
+    rule.permission.name.as_ref().is_some_and(|pattern| pattern.prefix().is_none() && pattern.matches(topic))
 }

@@ -3,7 +3,7 @@
 //! Kafka has no replay topics. Their records are shown as records of their origin, so the origin's ACLs decide too.
 
 use super::{
-    Access, Acls, Decision, DerivedTopic, Effect, KafkaAcl, KafkaRule,
+    Access, Acls, Decision, Derivations, DerivedTopic, Effect, KafkaAcl, KafkaRule,
     Operation::{self, Alter, AlterConfigs, Create, Delete, Describe, IdempotentWrite, Read, Write},
     PatternType,
     ResourceType::{self, Cluster, Group, Topic, TransactionalId},
@@ -16,6 +16,7 @@ pub(super) struct KafkaRights<'r, 'a> {
     pub(super) rules: &'r [&'a KafkaRule],
     /// If set, everyone may use a resource for which this table has no ACL.
     pub(super) open_unless_in: Option<&'a Acls>,
+    pub(super) derivations: &'r Derivations,
 }
 
 impl<'a> KafkaRights<'_, 'a> {
@@ -69,6 +70,7 @@ impl<'a> KafkaRights<'_, 'a> {
 
         // The origin's publishers and the group's members need no ACL with the replay topic's name.
         let own = own.or_implied_by(|| match operation {
+            _ if self.derivations.has_ended(name) => Decision::NoRule,
             Write => Decision::Unrestricted,
             Read => self.by_name(Group, Read, group),
             Describe => Decision::NoRule

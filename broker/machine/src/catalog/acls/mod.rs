@@ -8,10 +8,12 @@
 //! | `requester`, `access` | who asks, and for what |
 //! | `native_rights`, `kafka_rights` | what each kind allows, including the rights that it implies |
 //! | `decision` | what both allow together |
+//! | `derivations` | where the ownership table overrules a derived name |
 //! | `derived` | the names of the topics and producers that the client's patterns derive from a topic's name |
 
 mod access;
 mod decision;
+mod derivations;
 mod derived;
 mod host;
 mod kafka_acl;
@@ -29,6 +31,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     access::Access,
     decision::{Decision, Rights},
+    derivations::Derivations,
     derived::{PrincipalTag, is_replay_producer},
     kafka_acl::{KafkaAcl, KafkaRule, Operation, PatternType, ResourceType},
     requester::{Alias, Requester},

@@ -12,11 +12,13 @@
 //!   other topics would match these too.
 //! - No rule allows a replay topic by its name. Writing one takes the right to publish to its origin, and reading one
 //!   takes the rights of its group's members.
+//! - Once the ownership table has ended a derivation, the origin's name implies only the right to add dead letters,
+//!   which the consumers of the topic's other owners still need. Denials go on following the name.
 
 use busbar_proto::derived::ReplayProducer;
 
 use super::{
-    Access, Decision, DerivedTopic, Effect, Operation, PrincipalTag, ResourceType, Right, Rule, derived::relay_topic,
+    Access, Decision, Derivations, DerivedTopic, Effect, Operation, PrincipalTag, ResourceType, Right, Rule, derived::relay_topic,
     kafka_rights::KafkaRights,
 };
 use crate::catalog::Producers;
@@ -30,6 +32,7 @@ pub(super) struct NativeRights<'r, 'a> {
     pub(super) rules: &'r [&'a Rule],
     /// If set, a right on records that these ACLs deny implies nothing.
     pub(super) limited_by: Option<KafkaRights<'r, 'a>>,
+    pub(super) derivations: &'r Derivations,
 }
 
 impl<'a> NativeRights<'_, 'a> {
@@ -143,11 +146,16 @@ impl<'a> NativeRights<'_, 'a> {
                 stated.or_implied_by(|| self.any(Right::Group).and(|| self.subscribe(origin)))
             }
             Some(DerivedTopic::Journal { origin }) => {
-                if_exact(stated).or_implied_by(|| self.decide_over(origin).and(|| self.subscribe(origin)))
+                if_exact(stated).or_implied_by(|| self.if_derived(topic, self.decide_over(origin).and(|| self.subscribe(origin))))
             }
-            Some(DerivedTopic::Replays { origin, .. }) => unless_denied(stated, || self.publish(origin)),
+            Some(DerivedTopic::Replays { origin, .. }) => unless_denied(stated, || self.if_derived(topic, self.publish(origin))),
             Some(DerivedTopic::Replies { origin, .. }) => if_exact(stated).or_implied_by(|| self.subscribe(origin)),
         }
+    }
+
+    /// Keeps an allowance that follows from the origin of `topic` only while the topic is linked to that origin.
+    fn if_derived(&self, topic: &str, by_origin: Decision<'a>) -> Decision<'a> {
+        if by_origin.is_allowed() && self.derivations.has_ended(topic) { Decision::NoRule } else { by_origin }
     }
 
     /// Whether the principal may mark the dead letters in this topic as replayed or discarded, if it may read them.
@@ -168,10 +176,11 @@ impl<'a> NativeRights<'_, 'a> {
                 if matches!(of_origin, Decision::Denied(_) | Decision::Kafka(_)) {
                     return of_origin;
                 }
-                if_exact(stated).or_implied_by(|| of_origin)
+                if_exact(stated).or_implied_by(|| self.if_derived(topic, of_origin))
             }
             Some(DerivedTopic::Replays { origin, group }) => {
-                unless_denied(stated, || self.subscribe(origin).and(|| self.stated(Right::Group, group)))
+                let as_member = || self.subscribe(origin).and(|| self.stated(Right::Group, group));
+ unless_denied(stated, || self.if_derived(topic, as_member()))
             }
             Some(DerivedTopic::Replies { origin, tag }) => if_exact(stated).or_implied_by(|| self.request(origin, tag)),
         }

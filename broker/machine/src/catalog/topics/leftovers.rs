@@ -13,7 +13,7 @@ use busbar_proto::{
     derived::{DerivedTopic, SET_ASIDE_PREFIX},
 };
 
-use super::{Topic, Topics};
+use super::{Tie, Topic, Topics};
 use crate::catalog::{Catalog, FeatureLevel};
 
 /// A longer name is shortened, to leave room for the prefix and the suffixes.
@@ -30,19 +30,20 @@ impl Topics {
     /// The dead-letter topics and journals of deleted topics, which no right on the origin's name lets anyone read.
     /// A topic that may never have had an origin is not among them, nor is one that still serves another topic.
     pub fn closed_leftovers(&self) -> BTreeSet<TopicName> {
+        self.iter().filter(|topic| self.is_closed_leftover(topic)).map(|topic| topic.name.clone()).collect()
+    }
+
+    pub(super) fn is_closed_leftover(&self, topic: &Topic) -> bool {
         let is_in_use = |name: &str| {
             let Some(topic) = self.by_name(name) else { return false };
             self.owners_of(topic.id)
-                .any(|(owner, link)| link.tie != super::Tie::Derived && owner.left_over_from.is_none())
+                .any(|(owner, link)| link.tie != Tie::Derived && owner.left_over_from.is_none())
         };
-        let is_closed = |topic: &&Topic| {
-            let name = topic.name.as_str();
-            // Running members keep reading their replay topics, and need them after an undelete.
-            topic.left_over_from.is_some_and(|from| from != topic.id)
-                && !matches!(DerivedTopic::of(name), Some(DerivedTopic::Replays { .. }))
-                && !derivation(name).any(is_in_use)
-        };
-        self.iter().filter(is_closed).map(|topic| topic.name.clone()).collect()
+        let name = topic.name.as_str();
+        // Running members keep reading their replay topics, and need them after an undelete.
+        topic.left_over_from.is_some_and(|from| from != topic.id)
+            && !matches!(DerivedTopic::of(name), Some(DerivedTopic::Replays { .. }))
+            && !derivation(name).any(is_in_use)
     }
 
     /// The leftovers that an undelete of `deleted` as `name` renames, with their new names. They stay together where
@@ -153,7 +154,12 @@ impl Catalog {
         let origin = name.as_str();
         let returning = source.map(|source| self.topics.returning_leftovers(source, origin)).unwrap_or_default();
         if let Some(source) = source {
-            let is_own = |topic: &&Topic| topic.left_over_from.is_some_and(|from| from == source || from == topic.id);
+            let is_own = |topic: &&Topic| {
+                // A shared topic that has stayed behind in a rename holds the records of the renamed topic.
+                let link = self.topics.ownership().link_of_name(topic.id);
+                let is_of_another = link.is_some_and(|link| link.tie == Tie::Former && link.owner != Some(source));
+                topic.left_over_from.is_some_and(|from| from == source || (from == topic.id && !is_of_another))
+            };
             let family = self.topics.family_of(origin);
             for id in Vec::from_iter(family.into_iter().filter(is_own).map(|topic| topic.id)) {
                 self.topics.keep_leftover(id);

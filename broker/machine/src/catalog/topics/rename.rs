@@ -204,6 +204,9 @@ impl Catalog {
     /// under a name that another topic has taken meanwhile stays with that topic.
     pub(in crate::catalog) fn follow_names(&mut self, changes: &[NameChange]) {
         self.topics.relink(&Vec::from_iter(changes.iter().map(|change| change.id)));
+        for change in changes.iter().filter(|change| change.from != change.to) {
+            self.topics.forget_former_name(change.id);
+        }
 
         let freed = changes.iter().filter(|change| !self.topics.ids.contains_key(&change.from));
         let names: BTreeMap<&str, &str> = freed.map(|change| (change.from.as_str(), change.to.as_str())).collect();

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_proto::{GroupId, NodeId, Reason, Refusal, TopicId, TopicName, derived::name_before_suffix, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{NameChange, PARTITIONS_MAX, Spare, Tie, Topic, Topics, check_not_reserved, parse_name, properties};
+use super::{NameChange, PARTITIONS_MAX, Spare, Topic, Topics, check_not_reserved, parse_name, properties};
 use crate::catalog::{Applied, Catalog, Changed, Outcome, PlacedSet, Room, Unchanged, refusal};
 
 /// The most topics in the trash. The bucket keeps as many deleted topics.
@@ -152,9 +152,8 @@ impl Topics {
     /// not count, because it may be that owner under a new id.
     fn successor_of_owner(&self, topic: &Topic) -> Option<&Topic> {
         let origin = self.by_name(name_before_suffix(topic.name.as_str())?)?;
-        let mut links = self.ownership().links_of(topic.id).iter();
-        let is_foreign =
-            links.any(|link| link.tie == Tie::Derived && link.role.is_part_of_owner() && link.owner != Some(origin.id));
+        let link = self.ownership().link_of_name(topic.id)?;
+        let is_foreign = link.role.is_part_of_owner() && link.owner != Some(origin.id);
         (is_foreign && !origin.config.remote.was_restored()).then_some(origin)
     }
 }
@@ -345,7 +344,7 @@ impl Catalog {
             self.take_from_trash(*id, to.clone());
         }
         // Dead letters may come back without their owner. The next topic of the owner's name must not take them over.
-        let is_derived = self.topics.ownership().links_of(id).iter().any(|link| link.tie == Tie::Derived);
+        let is_derived = self.topics.ownership().link_of_name(id).is_some();
         if is_derived && self.topics.by_id(id).is_some_and(|topic| topic.left_over_from.is_none()) {
             self.topics.mark_if_orphaned(id);
         }

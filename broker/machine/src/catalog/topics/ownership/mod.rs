@@ -17,15 +17,15 @@
 //! Invariants:
 //! - Rows hold ids, so they last through a rename and the trash.
 //! - A topic has at most one [`Tie::Derived`] link.
-//! - A link grants no right. Rights follow derived names, because they also cover topics that do not exist yet.
+//! - Only that link carries rights. No choice opens a topic to anyone.
 
 mod inheritance;
 mod names;
 mod table;
 
-use std::sync::OnceLock;
+use std::{collections::BTreeSet, sync::OnceLock};
 
-use busbar_proto::{NodeId, Reason, Refusal, TopicId};
+use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, derived::DerivedTopic};
 use serde::{Deserialize, Serialize};
 
 pub(in crate::catalog) use self::inheritance::Spare;
@@ -135,6 +135,23 @@ impl Topics {
         moving
     }
 
+    /// The dead-letter topics, journals and replay topics that have no derived link to the origin that their names stand
+    /// for, although that origin exists or has existed. Empty below feature level 15, where the table follows names.
+    pub fn ended_derivations(&self) -> BTreeSet<TopicName> {
+        let Source::Stored(table) = &self.ownership else { return BTreeSet::new() };
+        let has_ended = |topic: &&Topic| {
+            // Replies hold no record of their origin, and only their own principal reads them.
+            let derived = DerivedTopic::of(topic.name.as_str());
+            let Some(derived) = derived.filter(|it| !matches!(it, DerivedTopic::Replies { .. })) else { return false };
+            let link = table.link_of_name(topic.id);
+            match self.by_name(derived.origin()) {
+                Some(origin) => link.is_none_or(|link| (link.owner, link.tie) != (Some(origin.id), Tie::Derived)),
+                None => link.is_some_and(|link| link.tie == Tie::Former),
+            }
+        };
+        self.iter().filter(has_ended).map(|topic| topic.name.clone()).collect()
+    }
+
     /// Drops the rows of a topic that is gone for good. What it has owned keeps its role, without an owner.
     pub(in crate::catalog) fn forget_ownership(&mut self, id: TopicId) {
         if let Source::Stored(table) = &mut self.ownership {
@@ -180,7 +197,14 @@ impl Catalog {
         links.retain(|link| !self.topics.ownership().has(topic, *link));
         self.topics.ownership().check_room(owned, &links)?;
 
+        // A leftover is open while it serves another topic. Whoever gets the deleted topic's name could make it so.
+        let mut new_owners = links.iter().filter_map(|link| self.topics.by_id(link.owner?));
+        let would_open = new_owners.any(|owner| owner.left_over_from.is_none()) && self.topics.is_closed_leftover(owned);
+
         let Source::Stored(table) = &mut self.topics.ownership else { return Ok(false) };
+        if would_open {
+            table.end_derivation(topic);
+        }
         for link in &links {
             table.add(topic, *link);
         }

@@ -83,14 +83,20 @@ impl Topics {
             if let Source::Stored(table) = &mut self.ownership {
                 table.end_derivation(id);
             }
-            // Rights follow the name that a shared topic keeps, so the next topic of its owner's old name must not take
-            // over its records.
+            // A shared topic keeps its name, and the next topic of its owner's old name must not take over its records.
             if self.by_id(id).is_some_and(|topic| topic.left_over_from.is_none()) {
                 self.mark_if_orphaned(id);
             }
         }
         for id in renamed {
             self.link_named(*id, true);
+        }
+    }
+
+    /// Lets the rights on a topic go by its name again. For a topic that has just been given another name.
+    pub(in crate::catalog) fn forget_former_name(&mut self, id: TopicId) {
+        if let Source::Stored(table) = &mut self.ownership {
+            table.forget_former_name(id);
         }
     }
 

@@ -49,7 +49,9 @@ pub enum Tie {
     Approved,
     /// The topic was also empty then. So patterns leave it out, and it may lose a backup and replicas with its owners.
     Dedicated,
-    /// Its name is derived from the owner's. So it also moves with the owner, unless it has another.
+    /// Its name was derived from the owner's, and has stayed behind. So no right on that name opens it.
+    Former,
+    /// Its name is derived from the owner's. So rights follow the owner's, and it moves with a sole owner.
     Derived,
 }
 
@@ -87,6 +89,11 @@ impl Ownership {
     /// The links of an owned topic.
     pub fn links_of(&self, topic: TopicId) -> &[Link] {
         self.rows.get(&topic).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// The link to the owner that a topic is named after, or else to one that it was named after.
+    pub fn link_of_name(&self, topic: TopicId) -> Option<Link> {
+        self.links_of(topic).iter().copied().filter(|link| link.tie >= Tie::Former).max_by_key(|link| link.tie)
     }
 
     /// The topics that a topic owns directly.
@@ -159,7 +166,14 @@ impl Ownership {
     /// Notes that a topic's name is no longer derived from its owner's. It still holds only that owner's records.
     pub(super) fn end_derivation(&mut self, topic: TopicId) {
         for link in self.rows.get_mut(&topic).into_iter().flatten() {
-            link.tie = link.tie.min(Tie::Dedicated);
+            link.tie = link.tie.min(Tie::Former);
+        }
+    }
+
+    /// Notes that a topic has got a name of somebody's choice, for which the rights are meant to hold.
+    pub(super) fn forget_former_name(&mut self, topic: TopicId) {
+        for link in self.rows.get_mut(&topic).into_iter().flatten().filter(|link| link.tie == Tie::Former) {
+            link.tie = Tie::Dedicated;
         }
     }
 
