@@ -324,11 +324,13 @@ impl Catalog {
             }
             Command::RenameTopic(wanted) => self.rename_topic(&wanted),
             Command::MovePartition { topic, partition, to } => self.move_partition(&topic, partition, to),
-            Command::Reassign(wanted) => placement.reassign(wanted, nodes, topics, self.feature_level),
+            Command::Reassign(wanted) => self.move_and_hand_down(wanted.group, |it| {
+                it.placement.reassign(wanted, &it.nodes, &it.topics, it.feature_level)
+            }),
             Command::FinishMove { group, move_id, replicas } => placement.finish_move(group, move_id, &replicas),
             Command::DrainNode { node, unreachable } => self.drain_node(node, &unreachable),
             Command::UndrainNode { node } => self.undrain_node(node),
-            Command::CancelMove { group, move_id } => placement.cancel_move(group, move_id, topics),
+            Command::CancelMove { group, move_id } => self.move_and_hand_down(group, |it| it.placement.cancel_move(group, move_id, &it.topics)),
             Command::SetRack { node, rack } => nodes.set_rack(node, rack),
             Command::Recover { survivor, seed } => self.recover(survivor, seed),
             Command::AddReplicas { unreachable } => Ok(self.add_replicas(&unreachable)),

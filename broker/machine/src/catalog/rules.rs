@@ -237,7 +237,7 @@ impl Catalog {
     ) -> Result<Applied, Refusal> {
         let group = self.topics.require(topic)?.group_of(partition)?;
         let wanted = Reassignment { group, partitions: [partition].into(), to };
-        self.placement.move_set(wanted, &self.nodes, &self.topics, self.feature_level)
+        self.move_and_hand_down(group, |it| it.placement.move_set(wanted, &it.nodes, &it.topics, it.feature_level))
     }
 
     pub(super) fn delete_topic(&mut self, name: &str, expected: Option<TopicId>) -> Result<Applied, Refusal> {

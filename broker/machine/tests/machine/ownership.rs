@@ -4,11 +4,11 @@ use busbar_machine::catalog::{
     Access::{Producer, Publish, ReadBack, Subscribe},
     Backup, Catalog, Command, CompanionUpload, ConfigChange, Deletion, Derivations, DerivedTopic,
     FeatureLevel::{self, V14, V15},
-    Linking, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig, TopicKind,
+    Linking, Reassignment, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig, TopicKind,
     TrashCommand,
 };
 use busbar_proto::{
-    Reason, TopicId,
+    NodeId, PartitionId, Reason, TopicId,
     derived::{name_before_suffix, origin_of_replies},
     limits::BATCH_BYTES_DEFAULT,
 };
@@ -476,6 +476,37 @@ fn replicas_follow_the_owners_and_only_a_dedicated_topic_loses_some() {
     site.resize("t.dlq", 2, &[]);
     site.resize("t", 5, &["mixed"]);
     assert_eq!(site.replicas(names), [2, 2, 4, 5, 3]);
+}
+
+#[test]
+fn replicas_that_a_move_adds_or_removes_are_handed_down() {
+    let names = ["t", "t.dlq", "t.dlq.replays", "mixed"];
+    let nodes = |ids: &[u64]| Vec::from_iter(ids.iter().copied().map(NodeId::new));
+    let reassign = |site: &mut Site, to: &[u64]| {
+        let group = site.topic("t").partitions[0];
+        site.apply(Command::Reassign(Reassignment { group, partitions: [PartitionId::new(0)].into(), to: nodes(to) }));
+    };
+
+    let mut site = Site::at(V15);
+    site.create(&names);
+    site.link("t", Role::DeadLetters, "mixed", Tie::Approved);
+    let letters = site.topic("t.dlq").partitions[0];
+    let first_nodes = site.0.placement().set(letters).unwrap().replicas.clone();
+    reassign(&mut site, &[1, 2, 3, 4]);
+    assert_eq!(site.replicas(names), [4, 4, 4, 4]);
+    let mut added = site.0.placement().set(letters).unwrap().target().iter().filter(|node| !first_nodes.contains(node));
+    assert!(added.all(|node| node.get() <= 4), "only the chosen nodes are known to be running");
+
+    site.apply(Command::MovePartition { topic: "t".into(), partition: PartitionId::new(0), to: nodes(&[1, 2, 3, 4, 5]) });
+    assert_eq!(site.replicas(names), [5, 5, 5, 5]);
+    let set = site.0.placement().set(site.topic("t").partitions[0]).unwrap().clone();
+    site.apply(Command::CancelMove { group: set.group, move_id: set.move_id });
+    assert_eq!(site.replicas(names), [3, 3, 3, 5]);
+
+    let mut older = Site::at(V14);
+    older.create(&["t", "t.dlq"]);
+    reassign(&mut older, &[1, 2, 3, 4]);
+    assert_eq!(older.replicas(["t", "t.dlq"]), [4, 3]);
 }
 
 #[test]

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use busbar_proto::{NodeId, Refusal, TopicId, limits, topic_configs::BACKUP};
+use busbar_proto::{GroupId, NodeId, Refusal, TopicId, limits, topic_configs::BACKUP};
 use serde::{Deserialize, Serialize};
 
 use super::{Role, Tie};
@@ -256,6 +256,37 @@ impl Catalog {
         {
             self.inherit_replicas(inheritor, Some(before), spare);
         }
+    }
+
+    /// Runs a command that starts or cancels the move of one set. If that changes its topic's number of replicas, the
+    /// owned topics follow.
+    pub(in crate::catalog) fn move_and_hand_down(
+        &mut self,
+        group: GroupId,
+        change: impl FnOnce(&mut Self) -> Result<Applied, Refusal>,
+    ) -> Result<Applied, Refusal> {
+        let state_of = |catalog: &Self| {
+            let set = catalog.placement.set(group).filter(|_| catalog.feature_level >= FeatureLevel::V15)?;
+            let topic = catalog.topics.by_id(set.topic)?;
+            Some((topic.id, catalog.replicas_of(topic), set.target().to_vec()))
+        };
+        let state_before = state_of(self);
+        let applied = change(self)?;
+        let Some(((id, before, old_nodes), (_, after, new_nodes))) = state_before.zip(state_of(self)) else {
+            return Ok(applied);
+        };
+        if after == before {
+            return Ok(applied);
+        }
+
+        // The command does not say which nodes are running. So replicas go only to the nodes that the operator has
+        // chosen, and first leave those that the operator has given up.
+        let candidates = if after > before { Vec::from_iter(self.nodes.ids()) } else { old_nodes };
+        let avoided = Vec::from_iter(candidates.into_iter().filter(|node| !new_nodes.contains(node)));
+        for inheritor in self.topics.with_inheritors(id).into_iter().skip(1) {
+            self.inherit_replicas(inheritor, Some(before), Spare { unreachable: &avoided, max: None });
+        }
+        Ok(applied)
     }
 
     /// Starts the moves that give a topic its owners' number of replicas. It loses replicas only if it has as many as
