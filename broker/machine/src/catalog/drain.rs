@@ -5,9 +5,9 @@
 //! At feature level 1 a drain must give the result that the first release computes, because such nodes apply the same
 //! command. From level 2 it also redirects the moves that would hold it up.
 
-use busbar_proto::{NodeId, Reason, Refusal};
+use busbar_proto::{NodeId, Reason, Refusal, derived::SET_ASIDE_PREFIX};
 
-use super::{Catalog, FeatureLevel, Load, PlacedSet, Targets, refusal};
+use super::{Catalog, FeatureLevel, Load, PlacedSet, Targets, Topic, count, refusal};
 
 /// The moves that take every replica off `node`. With `redirects` they may replace moves in progress.
 pub(super) fn plan(
@@ -35,6 +35,7 @@ pub(super) fn plan(
         let mut to = set.target().to_vec();
         if to.contains(&node) {
             let found = substitute(&mut load, set, &to, node).or_else(|| shrink_shard(catalog, set, node));
+            let found = found.or_else(|| shrink_set_aside(catalog, set, &to, node));
             // The trash never holds up a drain: the nodes purge what can't leave.
             if found.is_none() && catalog.is_in_trash(set.group) {
                 continue;
@@ -111,4 +112,59 @@ fn shrink_shard(catalog: &Catalog, partition: &PlacedSet, leaving: NodeId) -> Op
     let is_everywhere = catalog.nodes().eligible(&[]).iter().all(|node| partition.target().contains(node));
     let rest: Vec<NodeId> = partition.target().iter().copied().filter(|node| *node != leaving).collect();
     (catalog.feature_level() >= FeatureLevel::V2 && is_shard && is_everywhere && !rest.is_empty()).then_some(rest)
+}
+
+/// `target` without `leaving`, if the set's topic was set aside and every node that is not draining has a replica.
+/// Nobody has asked to keep such a topic, so its number of replicas must not keep a cluster from shrinking.
+fn shrink_set_aside(catalog: &Catalog, set: &PlacedSet, target: &[NodeId], leaving: NodeId) -> Option<Vec<NodeId>> {
+    let may_shrink = catalog.topics().by_id(set.topic).is_some_and(is_set_aside);
+    let is_everywhere = catalog.nodes().eligible(&[]).iter().all(|node| target.contains(node));
+    let rest: Vec<NodeId> = target.iter().copied().filter(|node| *node != leaving).collect();
+    (catalog.feature_level() >= FeatureLevel::V15 && may_shrink && is_everywhere && !rest.is_empty()).then_some(rest)
+}
+
+fn is_set_aside(topic: &Topic) -> bool {
+    topic.name.as_str().starts_with(SET_ASIDE_PREFIX)
+}
+
+impl Catalog {
+    /// Moves the topics that were set aside off the draining nodes. A drain has passed them over if they were in the
+    /// trash then, and had no other node.
+    pub(super) fn drain_set_aside(&mut self) {
+        if !self.nodes.iter().any(|node| node.draining) {
+            return;
+        }
+
+        let mut load = Load::new(self, self.nodes.eligible(&[]));
+        let mut targets = Targets::new();
+        let topics = self.topics.iter().filter(|topic| is_set_aside(topic));
+        for set in topics.flat_map(|topic| self.placement.sets_of(topic)) {
+            let mut to = set.target().to_vec();
+            for &node in set.target().iter().filter(|node| self.nodes.is_draining(**node)) {
+                let found = substitute(&mut load, set, &to, node).or_else(|| shrink_set_aside(self, set, &to, node));
+                to = found.unwrap_or(to);
+            }
+            if to != set.target() {
+                targets.push((set.group, to));
+            }
+        }
+        self.placement.start_moves(targets);
+        self.lower_replicas_of_set_aside();
+    }
+
+    /// Lowers the setting of the set-aside topics that a drain has left with fewer replicas. Otherwise the status would
+    /// report the missing ones for good.
+    pub(super) fn lower_replicas_of_set_aside(&mut self) {
+        if self.feature_level < FeatureLevel::V15 {
+            return;
+        }
+
+        let lowered = self.topics.iter().filter(|topic| is_set_aside(topic)).filter_map(|topic| {
+            let most = self.placement.sets_of(topic).map(|set| count(set.target().len())).max()?;
+            (most < topic.config.replicas).then_some((topic.id, most))
+        });
+        for (id, replicas) in Vec::from_iter(lowered) {
+            self.topics.set_replicas(id, replicas);
+        }
+    }
 }

@@ -276,6 +276,7 @@ impl Catalog {
         }
         self.nodes.set_draining(node, true);
         let moves = self.start_moves(targets);
+        self.lower_replicas_of_set_aside();
         Ok(Changed(Outcome::DrainStarted { moves }))
     }
 

@@ -604,6 +604,27 @@ fn a_topic_that_was_in_the_trash_alone_catches_up_with_its_owner() {
 }
 
 #[test]
+fn dead_letters_that_are_set_aside_give_up_a_replica_for_a_drain() {
+    let node = NodeId::new(5);
+    let drain = Command::DrainNode { node, unreachable: Vec::new() };
+    for is_drained_first in [false, true] {
+        let mut site = Site::at(V15);
+        site.create(&["t.dlq"]);
+        site.create_with("t", |config| config.replicas = 5);
+        let id = site.topic("t").id;
+        let letters = site.topic("t.dlq").id;
+        let _undelete = site.trash("t");
+        let purge = Command::Trash(TrashCommand::Purge { id, version: site.0.version(), set_aside: vec![letters] });
+
+        let steps = if is_drained_first { [drain.clone(), purge] } else { [purge, drain.clone()] };
+        steps.into_iter().for_each(|command| site.apply(command));
+        let kept = site.0.topics().by_id(letters).unwrap();
+        assert_eq!(site.0.replicas_of(kept), 4);
+        assert!(site.0.placement().sets_of(kept).all(|set| !set.target().contains(&node)));
+    }
+}
+
+#[test]
 fn a_shadow_gives_way_only_to_its_source() {
     let mut site = Site::at(V15);
     site.create(&["t", "trial", "trial.dlq", "used"]);

@@ -384,6 +384,9 @@ impl Catalog {
             }
         }
         self.topics.relink(&kept);
+        if !kept.is_empty() {
+            self.drain_set_aside();
+        }
         Ok(Changed(outcome))
     }
 
