@@ -35,6 +35,9 @@ pub struct RestorableTopic {
     /// See [`Topic::left_over_from`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_over_from: Option<TopicId>,
+    /// See [`Topic::was_renamed`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_renamed: bool,
 }
 
 impl DeletedTopics {
@@ -90,6 +93,7 @@ impl DeletedTopics {
                     is_uploaded: false,
                     deleted_by: None,
                     left_over_from: topic.left_over_from,
+ was_renamed: topic.was_renamed,
                 },
             );
         }

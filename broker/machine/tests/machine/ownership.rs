@@ -625,6 +625,28 @@ fn dead_letters_that_are_set_aside_give_up_a_replica_for_a_drain() {
 }
 
 #[test]
+fn a_restored_topic_may_read_its_sources_objects_after_a_rename_and_a_purge() {
+    let purge = |site: &mut Site, name: &str| {
+        let id = site.topic(name).id;
+        let _undelete = site.trash(name);
+        site.apply(Command::Trash(TrashCommand::Purge { id, version: site.0.version(), set_aside: Vec::new() }));
+        id
+    };
+    let mut site = Site::at(V15);
+    site.create_with("t", backed_up);
+    let source = purge(&mut site, "t");
+
+    // A restore below feature level 12 has recorded no ancestor.
+    site.create_with("t", |config| {
+        backed_up(config);
+        config.remote.expires_from_ms = Some(0);
+    });
+    site.rename("t", "u");
+    let restored = purge(&mut site, "u");
+    assert_eq!(Vec::from_iter(site.0.possible_readers_of(source).into_iter().map(|(id, _)| id)), [restored]);
+}
+
+#[test]
 fn a_shadow_gives_way_only_to_its_source() {
     let mut site = Site::at(V15);
     site.create(&["t", "trial", "trial.dlq", "used"]);

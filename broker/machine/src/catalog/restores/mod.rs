@@ -306,26 +306,23 @@ impl Catalog {
     pub fn possible_readers_of(&self, deleted: TopicId) -> Vec<(TopicId, TopicDescription)> {
         let restorable = self.deleted_topics.restorable();
         let deleted_name = restorable.get(&deleted).map(|topic| &topic.description.name);
-        // A restored topic has its source's name, unless it is set aside, or is a recorded descendant.
-        let may_descend = |id: TopicId, name: &TopicName, config: &TopicConfig| {
-            let is_renamed = name.as_str().starts_with(busbar_proto::derived::SET_ASIDE_PREFIX)
+        // A restored topic has its source's name, unless it is set aside or renamed, or is a recorded descendant.
+        let may_descend = |id: TopicId, name: &TopicName, config: &TopicConfig, was_renamed: bool| {
+            let is_renamed = was_renamed
+                || name.as_str().starts_with(busbar_proto::derived::SET_ASIDE_PREFIX)
                 || self.restores.origin(id).is_some_and(|origin| origin.topic == deleted)
                 || self.ancestors(id).any(|ancestor| ancestor.id == deleted);
             config.remote.was_restored() && (is_renamed || deleted_name.is_none_or(|deleted_name| deleted_name == name))
         };
 
-        // After a rename, the name no longer tells, and an old restore has recorded no ancestors.
-        let existing = self.topics.iter_stored().filter(|topic| {
-            may_descend(topic.id, &topic.name, &topic.config)
-                || (topic.config.remote.was_restored() && topic.was_renamed)
-        });
+        let existing = self.topics.iter_stored().filter(|it| may_descend(it.id, &it.name, &it.config, it.was_renamed));
         let mut readers: Vec<_> = existing.map(|topic| (topic.id, TopicDescription::of(topic))).collect();
 
         let deleted_at = self.deleted_topics.version_of(deleted);
         for (&id, topic) in restorable {
             let description = &topic.description;
             // Only later deletions count, so that two deleted topics never wait for each other.
-            if may_descend(id, &description.name, &description.config)
+            if may_descend(id, &description.name, &description.config, topic.was_renamed)
                 && self.deleted_topics.version_of(id) > deleted_at
             {
                 readers.push((id, description.clone()));
