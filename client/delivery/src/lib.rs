@@ -18,7 +18,7 @@
 //! | [`breaker`] | pauses deliveries that keep failing |
 //! | [`dependency`] | paces the records whose handler says that a dependency is down |
 //! | [`outage`] | which failures use up no delivery during an outage |
-//! | [`dead_letter`] | the format of a dead letter |
+//! | [`dead_letter`], [`journal`] | the formats of a dead letter, and of the journal of its replays |
 //! | [`budget`], [`sliding_window`] | limits retries to a share of the recent first attempts |
 //! | [`faults`] | when injected faults act, and how long they may hold a record |
 //!
@@ -33,6 +33,7 @@ pub mod dead_letter;
 pub mod delayed_ranges;
 pub mod dependency;
 pub mod faults;
+pub mod journal;
 pub mod key_expiry;
 pub mod mark;
 pub mod outage;

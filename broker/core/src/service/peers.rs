@@ -12,7 +12,7 @@ use busbar_machine::{
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
     FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse,
-    Leaders as LeaderReport, ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes,
+    Leaders as LeaderReport, ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes, SurveyQuestion,
     SurveyRecordsRequest, SurveyRecordsResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, v1};
@@ -28,7 +28,7 @@ use super::{
     },
     join::join,
     loss::survey,
-    queues, replica_states, validate,
+    queues, replica_states, trash, validate,
 };
 use crate::{
     cluster::{LocalNode, flush, read_barrier, usage},
@@ -190,7 +190,11 @@ impl PeerHooks for PeerHandler {
         let cell = self.local.clone();
         Box::pin(async move {
             let node = serving(&cell)?;
-            Ok(survey::respond(&node, topic_id(&request.topic_id)?, &request).await)
+            let topic = topic_id(&request.topic_id)?;
+            if request.question() == SurveyQuestion::Unsettled {
+                return trash::survey_unsettled(&node, topic, topic_id(&request.journal_id)?, &request.ranges).await;
+            }
+            Ok(survey::respond(&node, topic, &request).await)
         })
     }
 

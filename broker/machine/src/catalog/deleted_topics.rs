@@ -93,7 +93,7 @@ impl DeletedTopics {
                     is_uploaded: false,
                     deleted_by: None,
                     left_over_from: topic.left_over_from,
- was_renamed: topic.was_renamed,
+                    was_renamed: topic.was_renamed,
                 },
             );
         }

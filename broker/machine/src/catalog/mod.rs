@@ -71,9 +71,9 @@ use self::{
 };
 
 pub use acls::{
-    Access, AclCommand, Acls, Alias, AnyRule, Decision, Derivations, DerivedTopic, Effect, KafkaAcl, KafkaRule, Operation,
-    PatternType, Permission, PrincipalTag, RULES_MAX, RULES_PER_COMMAND_MAX, Requester, ResourceType, Right, Rights,
-    Rule, RuleId, Subject, is_replay_producer,
+    Access, AclCommand, Acls, Alias, AnyRule, Decision, Derivations, DerivedTopic, Effect, KafkaAcl, KafkaRule,
+    Operation, PatternType, Permission, PrincipalTag, RULES_MAX, RULES_PER_COMMAND_MAX, Requester, ResourceType, Right,
+    Rights, Rule, RuleId, Subject, is_replay_producer,
 };
 pub use bucket::{BucketCommand, BucketState};
 pub use command::Command;
@@ -330,7 +330,9 @@ impl Catalog {
             Command::FinishMove { group, move_id, replicas } => placement.finish_move(group, move_id, &replicas),
             Command::DrainNode { node, unreachable } => self.drain_node(node, &unreachable),
             Command::UndrainNode { node } => self.undrain_node(node),
-            Command::CancelMove { group, move_id } => self.move_and_hand_down(group, |it| it.placement.cancel_move(group, move_id, &it.topics)),
+            Command::CancelMove { group, move_id } => {
+                self.move_and_hand_down(group, |it| it.placement.cancel_move(group, move_id, &it.topics))
+            }
             Command::SetRack { node, rack } => nodes.set_rack(node, rack),
             Command::Recover { survivor, seed } => self.recover(survivor, seed),
             Command::AddReplicas { unreachable } => Ok(self.add_replicas(&unreachable)),

@@ -10,11 +10,11 @@ use busbar_proto::{
 };
 
 use super::{
-    Access, AclCommand, Applied, BucketCommand, Catalog, Changed, Claim, Command, Decision, Demand, Derivations, FeatureLevel,
-    Growth, Load, NODES_MAX, NewTopic, Outcome, PARTITIONS_MAX, PlacedSet, PrincipalTag, Properties, REPLICAS_DEFAULT,
-    Reassignment, ReplicaChange, Requester, Room, SweepCommand, Targets, Topic, TopicConfig, TopicKind, USERS_MAX,
-    Unchanged, UserChange, UserCommand, bucket::EVIDENCE_BYTES_MAX, count, drain, refusal, replica_counts,
-    topic_reserve::owner, topics,
+    Access, AclCommand, Applied, BucketCommand, Catalog, Changed, Claim, Command, Decision, Demand, Derivations,
+    FeatureLevel, Growth, Load, NODES_MAX, NewTopic, Outcome, PARTITIONS_MAX, PlacedSet, PrincipalTag, Properties,
+    REPLICAS_DEFAULT, Reassignment, ReplicaChange, Requester, Room, SweepCommand, Targets, Topic, TopicConfig,
+    TopicKind, USERS_MAX, Unchanged, UserChange, UserCommand, bucket::EVIDENCE_BYTES_MAX, count, drain, refusal,
+    replica_counts, topic_reserve::owner, topics,
 };
 use crate::capacity::{Usage, with_reserve};
 

@@ -4,8 +4,8 @@ use busbar_machine::catalog::{
     Access::{Producer, Publish, ReadBack, Subscribe},
     Backup, Catalog, Command, CompanionUpload, ConfigChange, Deletion, Derivations, DerivedTopic,
     FeatureLevel::{self, V14, V15},
-    Linking, Reassignment, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig, TopicKind,
-    TrashCommand,
+    Linking, Reassignment, Reconfiguration, RelationCommand, Rename, ReplicaChange, Role, Tie, Topic, TopicConfig,
+    TopicKind, TrashCommand,
 };
 use busbar_proto::{
     NodeId, PartitionId, Reason, TopicId,
@@ -13,7 +13,10 @@ use busbar_proto::{
     limits::BATCH_BYTES_DEFAULT,
 };
 
-use crate::{catalog_acls::{add, assert_decides}, catalog_placement::Cluster};
+use crate::{
+    catalog_acls::{add, assert_decides},
+    catalog_placement::Cluster,
+};
 
 /// The catalogs in the buckets of `tests/released/level-*.tar.xz`.
 const RELEASED: [&str; 3] = [
@@ -497,7 +500,11 @@ fn replicas_that_a_move_adds_or_removes_are_handed_down() {
     let mut added = site.0.placement().set(letters).unwrap().target().iter().filter(|node| !first_nodes.contains(node));
     assert!(added.all(|node| node.get() <= 4), "only the chosen nodes are known to be running");
 
-    site.apply(Command::MovePartition { topic: "t".into(), partition: PartitionId::new(0), to: nodes(&[1, 2, 3, 4, 5]) });
+    site.apply(Command::MovePartition {
+        topic: "t".into(),
+        partition: PartitionId::new(0),
+        to: nodes(&[1, 2, 3, 4, 5]),
+    });
     assert_eq!(site.replicas(names), [5, 5, 5, 5]);
     let set = site.0.placement().set(site.topic("t").partitions[0]).unwrap().clone();
     site.apply(Command::CancelMove { group: set.group, move_id: set.move_id });

@@ -31,7 +31,11 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
-use busbar_delivery::ranges::Ranges;
+pub(super) use busbar_delivery::journal::DISCARDED;
+use busbar_delivery::{
+    journal::{LEFT, Line},
+    ranges::Ranges,
+};
 use busbar_proto::{Offset, TopicId, derived::ReplayTopic};
 
 use crate::TopicLineage;
@@ -48,9 +52,6 @@ pub(super) const CORRECTED_HEADER: &str = "busbar-dlq-corrected";
 /// The header with the offsets in the target topic at which the previous entry's records end.
 pub(super) const STORED_HEADER: &str = "busbar-dlq-stored";
 
-/// The [`Batch::to`] of discarded dead letters. No topic can have this name.
-pub(super) const DISCARDED: &str = "(discarded)";
-
 /// The [`Batch::to`] of dead letters whose record another dead letter replays. No topic can have this name.
 pub(super) const REPEATED: &str = "(repeated)";
 
@@ -66,9 +67,6 @@ pub(super) enum Entry {
     /// The previous entry's target topic was deleted, and may not have received its records.
     Gone,
 }
-
-/// The prefix of an [`Entry::Left`].
-const LEFT: &str = "left ";
 
 /// Dead letters of one partition that are published to one topic together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,22 +124,6 @@ impl fmt::Display for Offsets<'_> {
     }
 }
 
-/// Parses the format of [`Offsets`].
-fn offsets(text: &str) -> Option<Ranges> {
-    let number = |text: &str| text.parse::<u64>().ok().filter(|&offset| offset < u64::MAX);
-    let mut offsets = Ranges::default();
-    for range in text.split(',') {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let first = number(first)?;
-        let last = number(last)?;
-        if first > last {
-            return None;
-        }
-        offsets.insert(Offset::new(first), Offset::new(last + 1));
-    }
-    Some(offsets)
-}
-
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -159,30 +141,13 @@ impl FromStr for Entry {
     type Err = InvalidEntry;
 
     fn from_str(text: &str) -> Result<Self, InvalidEntry> {
-        let invalid = || InvalidEntry(text.chars().take(100).collect());
-        match text {
-            "end" => return Ok(Self::End),
-            "gone" => return Ok(Self::Gone),
-            _ => {}
-        }
-        if let Some(left) = text.strip_prefix(LEFT) {
-            return offsets(left).map(Self::Left).ok_or_else(invalid);
-        }
-
-        let mut fields = text.split(' ');
-        let mut field = || fields.next().ok_or_else(invalid);
-        let of = field()?;
-        let partition = field()?;
-        let letters = field()?;
-        let to = field()?;
-        if fields.next().is_some() {
-            return Err(invalid());
-        }
-
-        let of = of.parse().map_err(|_| invalid())?;
-        let letters = offsets(letters).ok_or_else(invalid)?;
-        let partition = partition.parse().map_err(|_| invalid())?;
-        Ok(Self::Replay(Batch::new(of, partition, letters, to.to_owned())))
+        let line = Line::parse(text).ok_or_else(|| InvalidEntry(text.chars().take(100).collect()))?;
+        Ok(match line {
+            Line::Replay { of, partition, letters, to } => Self::Replay(Batch::new(of, partition, letters, to)),
+            Line::End => Self::End,
+            Line::Left(letters) => Self::Left(letters),
+            Line::Gone => Self::Gone,
+        })
     }
 }
 

@@ -232,7 +232,8 @@ impl Authorizer {
         if !self.can_deny() || self.decide(requester, access, |verdict| verdict.is_allowed()) {
             return true;
         }
-        !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access, &self.rules.derivations())
+        !self.is_enforcing()
+            && self.rules.current().rights_of(requester).allows_by_default(access, &self.rules.derivations())
     }
 
     /// Whether a principal is no user, and no rule allows anything to it by name or to one of its roles.

@@ -172,7 +172,7 @@ async fn survey(
 
     let now_ms = node.clock.unix_ms();
     let mut matcher = match request.question() {
-        SurveyQuestion::Unspecified => return None,
+        SurveyQuestion::Unspecified | SurveyQuestion::Unsettled => return None,
         SurveyQuestion::Expiring => {
             let new_start = start_at_horizon(&replica, request, now_ms).await?.clamp(position, end);
             let records = new_start.distance_from(position);

@@ -1,9 +1,10 @@
 //! Moves topics into the trash and purges them. The caller has checked the rights, and `restore/undelete.rs` brings
 //! topics back.
 //!
-//! Invariant: no purge loses a dead letter unless a request has named the dead-letter topic itself. A dead letter is
-//! often a record's last copy, and the deletion of its source says nothing about it.
+//! Invariant: no purge loses a waiting dead letter unless a request has named the dead-letter topic itself. A dead
+//! letter is often a record's last copy, and the deletion of its source says nothing about it.
 
+mod letters;
 mod sweeper;
 
 use std::{sync::Arc, time::Duration};
@@ -11,8 +12,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_machine::catalog::{Catalog, Command, Deletion, Role, Topic, TrashCommand, Trashed};
 use busbar_proto::{Refusal, TopicId, ops, v1};
 
-pub(super) use self::sweeper::Sweeper;
-use super::replica_states;
+pub(super) use self::{letters::survey_unsettled, sweeper::Sweeper};
 use crate::{
     cluster::{LocalNode, flush::deletion::upload_trashed},
     controller::remote::deleted_topics::expiry_ms,
@@ -78,13 +78,13 @@ pub(super) struct Purge {
     /// From [`family_of`].
     family: Vec<Trashed>,
     set_aside: Vec<TopicId>,
-    /// Whether a topic is set aside only because no leader says that it is empty.
+    /// Whether a topic is set aside only because a leader has not responded.
     is_in_doubt: bool,
 }
 
 impl Purge {
-    /// Asks the leaders which of the topics hold dead letters. Those stay with their journals, which say what is dealt
-    /// with.
+    /// Asks the leaders which of the topics hold waiting dead letters. Those stay with their journals, which say what is
+    /// dealt with.
     pub(super) async fn plan(node: &LocalNode, family: Vec<Trashed>) -> Self {
         let has_role = |id: TopicId, role: Role, owner: Option<TopicId>| {
             node.catalog.read(|catalog| {
@@ -99,11 +99,13 @@ impl Purge {
             if *was_named || !has_role(topic.id, Role::DeadLetters, None) {
                 continue;
             }
-            let has_letters = has_records(node, topic).await;
-            is_in_doubt |= has_letters.is_none();
-            if has_letters != Some(false) {
-                let ids = family.iter().map(|other| other.topic.id);
-                set_aside.extend(ids.filter(|id| *id == topic.id || has_role(*id, Role::Journal, Some(topic.id))));
+            // Only a derived name moves with its owner, so there is at most one journal.
+            let journal = family.iter().map(|it| it.topic.id).find(|id| has_role(*id, Role::Journal, Some(topic.id)));
+            let has_waiting = letters::has_waiting(node, topic, journal).await;
+            is_in_doubt |= has_waiting.is_none();
+            if has_waiting != Some(false) {
+                set_aside.push(topic.id);
+                set_aside.extend(journal);
             }
         }
         Self { family, set_aside, is_in_doubt }
@@ -129,14 +131,4 @@ impl Purge {
         }
         Ok(response)
     }
-}
-
-/// `None` if that is unknown: a follower may lag, so only a leader can tell that its partition is empty.
-async fn has_records(node: &LocalNode, topic: &Topic) -> Option<bool> {
-    let states = replica_states::gather(node, Some(topic.id)).await.states;
-    if states.values().any(|state| state.high_watermark > state.log_start) {
-        return Some(true);
-    }
-    let led = states.values().filter(|state| state.is_leader).count();
-    (led >= topic.partition_count() as usize).then_some(false)
 }

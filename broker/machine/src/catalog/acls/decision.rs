@@ -11,7 +11,8 @@
 //! - Only the admin right opens a topic that was set aside.
 
 use super::{
-    Access, Acls, Derivations, Effect, KafkaRule, PrincipalTag, Rule, kafka_rights::KafkaRights, native_rights::NativeRights,
+    Access, Acls, Derivations, Effect, KafkaRule, PrincipalTag, Rule, kafka_rights::KafkaRights,
+    native_rights::NativeRights,
 };
 use crate::{catalog::Producers, transaction::TransactionalId};
 
@@ -92,7 +93,12 @@ impl<'a> Rights<'a> {
 
     /// Decides a request by whichever kinds of rules apply to the caller. With `producers`, the catalog's producer
     /// names, native rules also let an outbox relay claim a name that is available to the caller.
-    pub fn decide_with(&self, access: Access<'_>, derivations: &Derivations, producers: Option<&Producers>) -> Decision<'a> {
+    pub fn decide_with(
+        &self,
+        access: Access<'_>,
+        derivations: &Derivations,
+        producers: Option<&Producers>,
+    ) -> Decision<'a> {
         match (self.by_rules(access, derivations, producers), derivations.closed_leftover(access)) {
             // The right on a deleted topic's name may be that of its next owner.
             (Decision::Allowed(rule), Some(topic)) if !names_exactly(rule, topic) => {

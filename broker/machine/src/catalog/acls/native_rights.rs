@@ -18,8 +18,8 @@
 use busbar_proto::derived::ReplayProducer;
 
 use super::{
-    Access, Decision, Derivations, DerivedTopic, Effect, Operation, PrincipalTag, ResourceType, Right, Rule, derived::relay_topic,
-    kafka_rights::KafkaRights,
+    Access, Decision, Derivations, DerivedTopic, Effect, Operation, PrincipalTag, ResourceType, Right, Rule,
+    derived::relay_topic, kafka_rights::KafkaRights,
 };
 use crate::catalog::Producers;
 
@@ -145,10 +145,11 @@ impl<'a> NativeRights<'_, 'a> {
             Some(DerivedTopic::DeadLetters { origin }) => {
                 stated.or_implied_by(|| self.any(Right::Group).and(|| self.subscribe(origin)))
             }
-            Some(DerivedTopic::Journal { origin }) => {
-                if_exact(stated).or_implied_by(|| self.if_derived(topic, self.decide_over(origin).and(|| self.subscribe(origin))))
+            Some(DerivedTopic::Journal { origin }) => if_exact(stated)
+                .or_implied_by(|| self.if_derived(topic, self.decide_over(origin).and(|| self.subscribe(origin)))),
+            Some(DerivedTopic::Replays { origin, .. }) => {
+                unless_denied(stated, || self.if_derived(topic, self.publish(origin)))
             }
-            Some(DerivedTopic::Replays { origin, .. }) => unless_denied(stated, || self.if_derived(topic, self.publish(origin))),
             Some(DerivedTopic::Replies { origin, .. }) => if_exact(stated).or_implied_by(|| self.subscribe(origin)),
         }
     }
@@ -180,7 +181,7 @@ impl<'a> NativeRights<'_, 'a> {
             }
             Some(DerivedTopic::Replays { origin, group }) => {
                 let as_member = || self.subscribe(origin).and(|| self.stated(Right::Group, group));
- unless_denied(stated, || self.if_derived(topic, as_member()))
+                unless_denied(stated, || self.if_derived(topic, as_member()))
             }
             Some(DerivedTopic::Replies { origin, tag }) => if_exact(stated).or_implied_by(|| self.request(origin, tag)),
         }

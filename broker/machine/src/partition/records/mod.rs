@@ -74,6 +74,13 @@ impl<'a> RawRecord<'a> {
         self.after_delta
     }
 
+    /// The record's value; `None` if it is null.
+    pub fn value(&self) -> Option<&'a [u8]> {
+        let mut fields = self.after_delta;
+        let _key = nullable(&mut fields)?;
+        nullable(&mut fields)?
+    }
+
     /// The value of the record's last header with this name; `None` if there is none, it is null, or the headers are
     /// malformed.
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {

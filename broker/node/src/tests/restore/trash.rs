@@ -15,7 +15,7 @@ use super::{
     opted_out, remote,
 };
 use crate::tests::{
-    CONTEXT, TIMEOUT, TOPIC, TestCluster, create_with, eventually, publish, transactions::Writer, until,
+    CONTEXT, TIMEOUT, TOPIC, TestCluster, create_with, eventually, publish, remote::send, transactions::Writer, until,
 };
 
 async fn start() -> Site {
@@ -98,6 +98,31 @@ async fn at_its_expiry_a_topic_leaves_only_the_dead_letters_that_nobody_has_dele
     until("the replicas are removed", || broker.partitions().len() == 2).await;
     let has_forgotten = || broker.shards().first().is_some_and(|shard| shard.read().hidden_topics().is_empty());
     until("the shard drops the offsets", has_forgotten).await;
+    site.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_sets_dead_letters_aside_only_while_one_waits() {
+    let site = start().await;
+    for (name, replayed) in [("settled", "0-1"), ("waiting", "0")] {
+        let letters = format!("{name}.dlq");
+        let journal = format!("{letters}.replays");
+        fill(&site, &[name, &letters]).await;
+        site.create(&journal, 1, TopicConfig::default()).await;
+        let replica = site.replicas(&journal).await.remove(0);
+        for entry in [format!("{} 0 {replayed} {name}", site.topic(&letters).id), "end".to_owned()] {
+            send(&replica, 1_000, "", Some(&entry)).await.await.unwrap().unwrap();
+        }
+        delete(&site, name).await;
+    }
+
+    // Unlike a request, an expiry waits for the leaders.
+    let site = site.restart(|config| config.retention.erase_within_ms = Millis::new(1_000)).await;
+    site.wait(|catalog| catalog.topics().trash().is_empty()).await;
+    let left = names(&site.catalog());
+    let suffixes: Vec<_> =
+        left.iter().map(|name| Some(name.strip_prefix("__set-aside.")?.split_once('.')?.1)).collect();
+    assert_eq!(suffixes, [Some("waiting.dlq"), Some("waiting.dlq.replays")]);
     site.node.shutdown().await;
 }
 

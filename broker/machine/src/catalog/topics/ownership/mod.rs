@@ -199,7 +199,8 @@ impl Catalog {
 
         // A leftover is open while it serves another topic. Whoever gets the deleted topic's name could make it so.
         let mut new_owners = links.iter().filter_map(|link| self.topics.by_id(link.owner?));
-        let would_open = new_owners.any(|owner| owner.left_over_from.is_none()) && self.topics.is_closed_leftover(owned);
+        let would_open =
+            new_owners.any(|owner| owner.left_over_from.is_none()) && self.topics.is_closed_leftover(owned);
 
         let Source::Stored(table) = &mut self.topics.ownership else { return Ok(false) };
         if would_open {
