@@ -53,6 +53,7 @@ mod delete_records;
 mod derived_topics;
 mod describe;
 pub mod diagnostics;
+mod elections;
 pub mod entity_configs;
 pub mod fetch;
 pub mod groups;

@@ -13,14 +13,11 @@ use busbar_machine::{
 use busbar_macros::boxed;
 use busbar_proto::{Offset, PartitionId, Reason, Refusal};
 
-use super::{replica_states, topic_matching::PAUSE};
+use super::{elections, replica_states, topic_matching::PAUSE};
 use crate::cluster::{LocalNode, known_bounds};
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
 const APPLIED_WAIT: Duration = Duration::from_secs(5);
-/// How long [`has_had_records`] waits for a topic's leaders, and how often it asks the nodes meanwhile.
-const ELECTION_WAIT: Duration = Duration::from_secs(3);
-const ELECTION_POLL: Duration = Duration::from_millis(100);
 /// How often the change starts over because another change of the topic came first.
 const ATTEMPTS_MAX: usize = 4;
 
@@ -78,22 +75,15 @@ pub(super) async fn has_had_records(node: &LocalNode, topic: &Topic) -> Result<b
         return Ok(true);
     }
 
-    // The topic may have been created a moment ago, and then its first elections are still running.
-    let deadline = node.clock.now() + ELECTION_WAIT;
-    loop {
+    let ask = || async {
         let states = replica_states::gather(node, Some(topic.id)).await.states;
-        if states.values().any(|state| state.high_watermark > 0) {
-            return Ok(true);
-        }
+        let has_records = states.values().any(|state| state.high_watermark > 0);
         // A follower may lag, so only a leader can tell that its partition is empty.
-        if states.values().filter(|state| state.is_leader).count() >= topic.partition_count() as usize {
-            return Ok(false);
-        }
-        if node.clock.now() >= deadline {
-            return Err(Refusal::new(Reason::NoLeader, format!("a partition of topic '{}' has no leader", topic.name)));
-        }
-        tokio::time::sleep(ELECTION_POLL).await;
-    }
+        let leaders = states.values().filter(|state| state.is_leader).count();
+        (has_records || leaders >= topic.partition_count() as usize).then_some(has_records)
+    };
+    let answer = elections::ask_leaders(node, ask, Option::is_some).await;
+    answer.ok_or_else(|| Refusal::new(Reason::NoLeader, format!("a partition of topic '{}' has no leader", topic.name)))
 }
 
 /// Returns false if another change of the topic came first. Either way, waits until this node has the newest change.

@@ -3,6 +3,7 @@
 mod availability;
 mod canary;
 mod conditions;
+mod elections;
 mod feature_level;
 mod group_init;
 mod group_offsets;

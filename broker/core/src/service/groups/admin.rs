@@ -24,7 +24,7 @@ use crate::{
     cluster::{LocalNode, replay_topics, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
     raft::network::rpc_client::Callee,
-    service::{RequestContext, replica_states, validate},
+    service::{RequestContext, elections, replica_states, validate},
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,16 +92,19 @@ impl GroupAdminHandler {
 
     /// Lists the groups of all shards or, with `direct`, of the shards that this node leads.
     pub(crate) async fn list(&self, _context: &RequestContext, direct: bool) -> v1::ListGroupsResponse {
-        let mut listing = self.led.list();
-        if !direct {
-            self.list_other_shards(&mut listing).await;
-        }
+        let is_complete = |listing: &v1::ListGroupsResponse| listing.unanswered_shards.is_empty();
+        let mut listing = if direct {
+            self.led.list()
+        } else {
+            elections::ask_leaders(&self.node, || self.list_all_shards(), is_complete).await
+        };
         listing.groups.sort_by(|a, b| a.group.cmp(&b.group));
         listing
     }
 
-    /// Asks the leaders of the unanswered shards, and adds their groups.
-    async fn list_other_shards(&self, listing: &mut v1::ListGroupsResponse) {
+    /// Lists the shards that this node leads, and asks the leaders of the others.
+    async fn list_all_shards(&self) -> v1::ListGroupsResponse {
+        let mut listing = self.led.list();
         let shards = all_shards(&self.node);
         let leader = |number: &u32| Some(self.node.leaders.leader(*shards.get(*number as usize)?)?.0);
         let leaders: BTreeSet<NodeId> = listing.unanswered_shards.iter().filter_map(leader).collect();
@@ -118,6 +121,7 @@ impl GroupAdminHandler {
                 Err(refusal) => tracing::debug!(node = %callee.node, %refusal, "a node did not list its groups"),
             }
         }
+        listing
     }
 
     /// Describes a group's members, assignments and committed offsets.
