@@ -36,8 +36,7 @@ impl Topics {
     pub(super) fn is_closed_leftover(&self, topic: &Topic) -> bool {
         let is_in_use = |name: &str| {
             let Some(topic) = self.by_name(name) else { return false };
-            self.owners_of(topic.id)
-                .any(|(owner, link)| link.tie != Tie::Derived && owner.left_over_from.is_none())
+            self.owners_of(topic.id).any(|(owner, link)| link.tie != Tie::Derived && owner.left_over_from.is_none())
         };
         let name = topic.name.as_str();
         // Running members keep reading their replay topics, and need them after an undelete.
