@@ -208,7 +208,7 @@ impl Poster {
     }
 
     /// Sends one request for the record, and reports its result to the judge and the limiter. Health checks before and
-    /// after the request help the judge to tell a bad record from an outage. `None` if the record was removed while it
+    /// after the request help the judge to tell a bad record from an outage. `None` if the record was removed, or its timer cancelled, while it
     /// waited for its turn or for the health check.
     async fn post(&self, record: &Received, topic_id: TopicId, plan: Plan) -> Option<Posted> {
         let was_healthy = if plan.checks_first {
@@ -217,7 +217,7 @@ impl Poster {
             None
         };
 
-        if internal::is_removed(record) {
+        if internal::is_replaced_timer(record).await || internal::is_removed(record) {
             return None;
         }
         internal::set_unstarted(record, false);

@@ -6,7 +6,7 @@ use busbar_proto::{TopicId, ops};
 
 use super::{
     GroupBreaker, GroupBuilder, GroupHandle, LeaseEnd, Received, SettleError, Settlement, handle::MemberHandle,
-    received::Source, rules::Rules,
+    partition::timers::find_replaced, received::Source, rules::Rules,
 };
 pub use super::{
     failed_records::FailedRecords,
@@ -103,4 +103,9 @@ pub fn set_unstarted(record: &Received, is_unstarted: bool) {
 
 pub fn is_removed(record: &Received) -> bool {
     record.is_removed()
+}
+
+/// Whether a group's timer was replaced or cancelled since its delivery. A queue's timer then [`is_removed`].
+pub async fn is_replaced_timer(record: &Received) -> bool {
+    !find_replaced(&[record]).await.is_empty()
 }

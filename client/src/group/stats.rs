@@ -59,8 +59,8 @@ pub struct GroupStats {
     pub replaced: u64,
     /// `busbar-deliver-at` and `busbar-expires-at` headers that could not be parsed and were ignored.
     pub malformed: u64,
-    /// How often reading the delayed records that are due was put off, because the broker was overloaded or waited for
-    /// its bucket. The records are late, and none is skipped.
+    /// How often reading the delayed records that are due was put off, because the broker was unavailable or waited
+    /// for its bucket. The records are late, and none is skipped.
     pub deferred_rescans: u64,
     /// Records that a trim or retention removed before they were done; see
     /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).

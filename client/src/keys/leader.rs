@@ -16,7 +16,7 @@ const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Whichever node leads one partition.
 #[derive(Clone)]
-pub(super) struct Leader {
+pub(crate) struct Leader {
     pub(super) cluster: Arc<Cluster>,
     pub(super) watch: Arc<TopicWatch>,
     pub(super) topic: TopicId,
@@ -24,12 +24,12 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(cluster: Arc<Cluster>, watch: Arc<TopicWatch>, partition: PartitionId) -> Self {
+    pub(crate) fn new(cluster: Arc<Cluster>, watch: Arc<TopicWatch>, partition: PartitionId) -> Self {
         let topic = watch.view().id;
         Self { cluster, watch, topic, partition }
     }
 
-    pub(super) fn topic_id(&self) -> Bytes {
+    pub(crate) fn topic_id(&self) -> Bytes {
         Bytes::copy_from_slice(self.topic.as_bytes())
     }
 
@@ -38,7 +38,7 @@ impl Leader {
     }
 
     /// Waits for the response until another node leads, because a frozen leader never sends one.
-    pub(super) async fn send<R: Rpc>(&self, request: &R) -> Result<R::Response, ClientError> {
+    pub(crate) async fn send<R: Rpc>(&self, request: &R) -> Result<R::Response, ClientError> {
         let partition = self.partition;
         let no_leader = || Refusal::new(Reason::NoLeader, format!("partition {partition} has no leader now"));
         let node = self.route().ok_or_else(no_leader)?.leader;

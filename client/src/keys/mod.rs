@@ -41,6 +41,7 @@ pub use self::{
     write::Idempotency,
 };
 pub(crate) use self::{
+    leader::Leader,
     read::{Versions, is_last, versions},
     topics::KeyTopics,
 };

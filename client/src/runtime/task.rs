@@ -63,6 +63,8 @@ pub(crate) enum Kind {
     GroupInspector,
     /// Asks a key index whether a partition's timers were replaced.
     TimerCheck,
+    /// Asks a partition's index of due times for the records that are due.
+    DueQuery,
     /// Stores a group's dead letters.
     DeadLetterTask,
     /// Settles and leases for a queue's worker.

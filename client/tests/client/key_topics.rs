@@ -90,7 +90,7 @@ async fn only_a_compacted_topic_with_an_index_replaces_and_cancels_timers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timer_is_not_checked_again_after_its_first_delivery() {
+async fn a_timer_that_is_cancelled_during_a_delivery_is_not_retried() {
     for way in 0..2 {
         let (_cluster, client) = start(indexed(Cleanup::Compact)).await;
         publish(&client, [timer("a", "fires")]).await;
@@ -98,7 +98,7 @@ async fn a_timer_is_not_checked_again_after_its_first_delivery() {
         let first = next(&mut consumer).await;
         publish(&client, [Record::tombstone("a")]).await;
         first.nack(SECOND).unwrap();
-        assert_eq!(drain(&mut consumer).await, ["fires"], "way {way}");
+        assert_eq!(drain(&mut consumer).await, [""; 0], "way {way}");
     }
 }
 

@@ -29,6 +29,7 @@ mod group_policies;
 mod group_reading;
 mod group_records;
 mod group_renewal;
+mod group_timers;
 mod group_times;
 mod groups;
 mod growth;

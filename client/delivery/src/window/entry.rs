@@ -62,6 +62,12 @@ pub(super) struct Entry<R> {
     pub(super) times: Times,
     /// The record is a timer without a valid check.
     pub(super) needs_check: bool,
+    /// When the timer last passed the check for a delivery.
+    pub(super) checked_at: Option<Instant>,
+    /// The timer's place in `Window::timer_keys`.
+    pub(super) timer_key: Option<u64>,
+    /// The record is a timer, and a later record may have replaced it.
+    pub(super) is_doubted: bool,
     pub(super) deliveries: Deliveries,
     /// The record is given up because it has reached the limit.
     pub(super) exhausted: bool,

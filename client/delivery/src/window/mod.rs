@@ -25,8 +25,8 @@
 //! Acknowledging the first drops the others; giving it up delivers the next. The most recently acknowledged
 //! identities are remembered and committed, and later records with those identities are dropped.
 //!
-//! Delayed records that would fill the window are spilled, and read again by a rescan when they are due. So are
-//! postponed records.
+//! Delayed records that would fill the window are spilled, and *taken back* when they are due; see `due`. Postponed
+//! records are spilled too.
 //!
 //! The window's methods follow a record: `reading` inserts it, this file delivers it, and `settlement` finishes it.
 //!
@@ -41,12 +41,14 @@
 //! - no record is delivered before it is due or after it has expired, by the brokers' clock;
 //! - the entries, their bytes and the encoded state stay within the policy and [`STATE_BYTES_MAX`].
 
+mod due;
 mod entry;
 mod inspection;
 mod keyed_queues;
 mod postponed;
 mod reading;
 mod recovery;
+mod rescan;
 mod runs;
 mod seen;
 mod settlement;
@@ -58,7 +60,7 @@ mod turns;
 mod types;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     time::Duration,
 };
 
@@ -69,7 +71,7 @@ use self::{
     entry::{Deliveries, Entry, Phase},
     keyed_queues::KeyedQueues,
     postponed::Postponed,
-    recovery::{BATCH_RECORDS_MAX, Recovery, Suspicion},
+    recovery::{Recovery, Suspicion},
     seen::Seen,
     turns::Turns,
 };
@@ -130,7 +132,7 @@ pub struct Window<R> {
     /// Records queued for their first delivery. They wait only for `delivered_up_to`. Suspects are queued here too, and
     /// also wait for their batch.
     ready: BTreeSet<Offset>,
-    /// Records queued for redelivery or taken back by a rescan, by the version that must be committed first.
+    /// Records queued for redelivery or taken back from a range, by the version that must be committed first.
     redeliveries: BTreeSet<(Version, Offset)>,
     /// Records queued for a solo turn: for a delivery or, if they have used up their deliveries, for a dead letter.
     poison_candidates: BTreeSet<Offset>,
@@ -145,19 +147,27 @@ pub struct Window<R> {
     /// Records that are not due yet, by due time in milliseconds since the Unix epoch.
     delayed: BTreeSet<(i64, Offset)>,
     checks_timers: bool,
-    /// Queued records that wait only for their check; see `timers`.
+    /// Queued or announced records that wait for their check; see `timers`.
     unchecked: BTreeSet<Offset>,
+    /// Timers that are checked ahead of their turn, because they are probably replaced.
+    doubted: BTreeSet<Offset>,
+    /// The latest unfinished timer of each key, by the key's hash.
+    timer_keys: HashMap<u64, Offset>,
     /// The timers that have passed a check lately, oldest check first.
     checked: VecDeque<(Instant, Offset)>,
     /// Where the spilled records wait.
     ranges: DelayedRanges,
+    /// Due records come from the partition's index, and not from rescans.
+    uses_index: bool,
     turns: Turns,
     postponed: Postponed,
     unavailable: Unavailable,
     /// The last rescan takes back the records that are due by this time.
     cutoff_ms: i64,
-    /// The version whose commit includes the last record that a rescan took back.
+    /// The version whose commit includes the last record that was taken back.
     taken_back: Version,
+    /// The same, without the records that the index has returned.
+    reread_version: Version,
     /// The records that have become due, or were delivered by an earlier owner, were due before this time.
     released_before_ms: i64,
     /// With [`Policy::by_key`], the records of each key that are due and not done. Only the first may be delivered.
@@ -213,13 +223,17 @@ impl<R> Window<R> {
             delayed: BTreeSet::new(),
             checks_timers: false,
             unchecked: BTreeSet::new(),
+            doubted: BTreeSet::new(),
+            timer_keys: HashMap::new(),
             checked: VecDeque::new(),
             ranges: DelayedRanges::new(delayed),
+            uses_index: false,
             turns: Turns::default(),
             postponed: Postponed::new(runs, &mut history),
             unavailable: Unavailable::default(),
             cutoff_ms: i64::MIN,
             taken_back: Version::default(),
+            reread_version: Version::default(),
             released_before_ms: 0,
             key_queues: KeyedQueues::default(),
             id_queues: KeyedQueues::default(),
@@ -435,6 +449,8 @@ impl<R> Window<R> {
         let entry = self.entries.get_mut(&offset)?;
         entry.phase = Phase::Leased { until };
         entry.renewed = false;
+        // Each delivery of a timer has a check of its own.
+        entry.needs_check = self.checks_timers && entry.times.waits_until().is_some();
         let delivery = entry.deliveries.total;
         let attempt = entry.attempts();
 
@@ -465,7 +481,7 @@ impl<R> Window<R> {
     /// committed.
     fn next_solo(&mut self, clock: &Clock, slot: Option<SlotUse>) -> Option<Offset> {
         if let Some(offset) = self.solo_offset {
-            let phase = self.entries.get(&offset)?.phase;
+            let phase = self.entries.get(&offset).filter(|entry| !entry.needs_check)?.phase;
             return matches!(phase, Phase::Announced { at } if at <= self.durable).then_some(offset);
         }
 
@@ -511,8 +527,9 @@ impl<R> Window<R> {
             self.streak.delivered_new(!self.redeliveries.is_empty());
         } else {
             self.redeliveries.pop_first();
-            // A delayed record that a rescan took back is delivered for the first time.
-            if self.entries.get(&offset).is_some_and(|entry| entry.deliveries.total > 0) {
+            // A record that was taken back is delivered for the first time. Rescans take turns with new records. The
+            // index has no turns, so its records count towards the streak, which gives new records their share.
+            if self.uses_index || self.entries.get(&offset).is_some_and(|entry| entry.deliveries.total > 0) {
                 self.streak.redelivered();
             }
         }
@@ -550,8 +567,9 @@ impl<R> Window<R> {
         if self.has_candidate_due() || self.is_suspect_held(slot) || self.recovery.letter_outcome > self.durable {
             return None;
         }
-        // Records that a rescan took back come first, even while they wait for their commit.
-        if self.taken_back > self.durable {
+        // Records that were read again come first, even while they wait for their commit. The index returns records
+        // all the time, so new records could wait for ever. There only delayed records wait; see `Self::follows_due`.
+        if self.reread_version > self.durable {
             return None;
         }
 
@@ -712,108 +730,5 @@ impl<R> Window<R> {
     /// Returns a stored record.
     pub fn record(&self, offset: Offset) -> Option<&R> {
         self.entries.get(&offset).map(|entry| &entry.record)
-    }
-}
-
-/// Suspects and poison candidates after a crash; see the `recovery` module.
-impl<R> Window<R> {
-    /// Suspects no record, for a member that no record can crash. Call it before any insert.
-    pub fn suspect_nothing(&mut self) {
-        self.recovery = Recovery::default();
-    }
-
-    /// Whether records that are not read yet may be suspects or poison candidates.
-    pub fn has_unread_suspects(&self) -> bool {
-        self.next_offset < self.recovery.suspects_end
-    }
-
-    /// Clears the offsets from `log_end` on. An idle owner commits a bound beyond the log's end, but it can't have
-    /// delivered a record that is published after the takeover.
-    pub fn limit_suspects(&mut self, log_end: Offset) {
-        let recovery = &mut self.recovery;
-        let end = log_end.max(recovery.candidates_end).max(self.next_offset);
-        recovery.suspects_end = recovery.suspects_end.min(end);
-    }
-
-    /// Whether the application is handling a suspect.
-    pub fn has_suspects_in_flight(&self) -> bool {
-        !self.recovery.leased_suspects.is_empty()
-    }
-
-    /// How the window needs the member's solo slot, for its running deliveries or for the next one.
-    pub fn slot_use(&self) -> Option<SlotUse> {
-        if self.has_suspects_in_flight() {
-            return Some(SlotUse::Shared);
-        }
-        if self.has_candidate_due() || self.recovery.solo_outcome > self.durable {
-            return Some(SlotUse::Exclusive);
-        }
-        self.next_suspect().map(|_| SlotUse::Shared)
-    }
-
-    /// Whether a poison candidate is being delivered, is queued or is read next.
-    pub fn is_in_solo_mode(&self) -> bool {
-        self.has_candidate_due() || self.next_offset < self.recovery.candidates_end
-    }
-
-    fn has_candidate_due(&self) -> bool {
-        self.solo_offset.is_some() || !self.poison_candidates.is_empty() || !self.recovery.awaited_letters.is_empty()
-    }
-
-    /// The first of the ready records, if it is a suspect.
-    fn next_suspect(&self) -> Option<Offset> {
-        let offset = *self.ready.first().filter(|offset| **offset < self.recovery.suspects_end)?;
-        (self.entries.get(&offset)?.suspicion == Suspicion::Suspect).then_some(offset)
-    }
-
-    /// Starts a batch if the next suspect is in none. No batch starts in advance, because a crash would make poison
-    /// candidates of records that were never in flight.
-    fn announce_batch(&mut self) {
-        let Some(first) = self.next_suspect() else { return };
-        if first < self.recovery.batch_end || self.has_candidate_due() {
-            return;
-        }
-
-        let Recovery { suspects_end, batch_records, application_batch, .. } = self.recovery;
-        let records = batch_records.next_multiple_of(application_batch.max(1)).min(BATCH_RECORDS_MAX);
-        self.recovery.batch_end = self.done.missing(first, suspects_end).nth(records).unwrap_or(suspects_end);
-        self.recovery.batch_version = self.change();
-    }
-
-    /// Whether the first of the ready records is a suspect that must wait for the slot or for a commit.
-    fn is_suspect_held(&self, slot: Option<SlotUse>) -> bool {
-        let Recovery { batch_end, batch_version, solo_outcome, .. } = self.recovery;
-        let is_committed = batch_version.max(solo_outcome) <= self.durable;
-        self.next_suspect().is_some_and(|offset| slot.is_none() || offset >= batch_end || !is_committed)
-    }
-
-    /// Whether suspects, in this partition or another, wait for the window's next commit.
-    fn suspects_need_commit(&self) -> bool {
-        // While candidates remain, the announcement of the next one commits the outcome too.
-        let has_last_outcome = self.recovery.solo_outcome > self.durable && !self.is_in_solo_mode();
-        has_last_outcome || self.recovery.batch_version.max(self.recovery.letter_outcome) > self.durable
-    }
-
-    /// The bound below which the next owner must deliver unfinished records solo. The bound falls as deliveries end, so
-    /// that a much later crash counts as a first one again.
-    fn retried_up_to(&self) -> Offset {
-        let Recovery { candidates_end, suspects_end, batch_end, .. } = self.recovery;
-        // While some candidates or announced suspects are unread, the entries can't tell where they end.
-        let end = candidates_end.max(batch_end);
-        if self.next_offset < end {
-            return end;
-        }
-
-        for (&offset, entry) in self.entries.range(..suspects_end).rev() {
-            let is_retried = match entry.suspicion {
-                Suspicion::None => false,
-                Suspicion::Suspect => offset < batch_end || matches!(entry.phase, Phase::Leased { .. }),
-                Suspicion::Candidate => true,
-            };
-            if is_retried {
-                return offset.advance(1);
-            }
-        }
-        Offset::ZERO
     }
 }

@@ -26,6 +26,8 @@ pub const DELAY_MIN: Duration = Duration::from_secs(10);
 pub(super) struct Places {
     pub(super) key: Option<u64>,
     pub(super) id: Option<u64>,
+    /// Lets a record that replaces this timer find it, instead of waiting behind it.
+    pub(super) timer_key: Option<u64>,
 }
 
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
 //! How records enter a window. The window reads new records, or reads old records again that have become due.
 //!
 //! While the window has space, a delayed record waits in it. Beyond that, delayed records are *spilled*: they leave
-//! memory, count as done in the window's own sets, and are covered by a delayed range instead. A rescan reads the
-//! ranges that are due and takes their due records back into the window.
+//! memory, count as done in the window's own sets, and are covered by a delayed range instead. They are taken
+//! back when they are due; see `due` and `rescan`.
 //!
 //! Postponed records are spilled to runs, and a pass reads the due runs.
 //!
@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - the committed offset never passes a delayed range;
-//! - a record that a rescan takes back is delivered only after that is committed, so that a crash casts no
+//! - a record that is taken back is delivered only after that is committed, so that a crash casts no
 //!   suspicion on the records that still wait;
 //! - a delayed record is not delivered before an earlier one that is due no later.
 
@@ -27,7 +27,7 @@ use super::{
     postponed::{Places, Postponed},
     runs::Run,
 };
-use crate::delayed_ranges::{DelayedRange, NEVER};
+use crate::delayed_ranges::DelayedRange;
 
 /// The most entries beside which a delayed record waits in memory. So many always fit into the committed state.
 const SPILL_ENTRIES_MAX: usize = 500;
@@ -55,53 +55,20 @@ impl<R> Window<R> {
             return position;
         }
 
-        if self.turns.is_rescanning() {
-            let unread = self.rescan_position();
-            if let Some(position) = unread
-                && !self.turns.is_over(position, clock.now)
-            {
-                return position;
-            }
-            let is_complete = unread.is_none();
-            self.turns.end_rescan(is_complete, clock.now);
+        if let Some(position) = self.continue_rescan(clock) {
+            return position;
         }
 
-        // An earlier owner may have finished what comes next.
-        self.next_offset = self.done.first_missing(self.next_offset.max(self.done_up_to));
-        if self.is_turn_of_new_records(clock, has_backlog) {
+        self.next_offset = self.first_unread();
+        if self.uses_index || self.is_turn_of_new_records(clock, has_backlog) {
             return self.next_offset;
         }
         self.begin_rescan(clock).unwrap_or(self.next_offset)
     }
 
-    /// Whether to read on at `next_offset`, instead of starting a rescan.
-    fn is_turn_of_new_records(&mut self, clock: &Clock, has_backlog: impl FnOnce(Offset) -> bool) -> bool {
-        let is_any_range_due = self.ranges.earliest_ms() <= clock.shared_ms;
-        // The unfinished records that an earlier owner took back from the ranges come first.
-        let has_inherited = self.next_offset < self.ranges.end().min(self.stop);
-        if !is_any_range_due || has_inherited {
-            return true;
-        }
-
-        let has_used_its_time = self.turns.is_over(self.next_offset, clock.now);
-        // A pause follows each rescan, to limit how often the subscription is reopened.
-        if self.turns.is_paused(clock.now) {
-            return true;
-        }
-        !has_used_its_time && !self.stops_before(self.next_offset) && has_backlog(self.next_offset)
-    }
-
-    /// Starts a rescan for the records that are due by a cutoff time, usually now. Returns the first offset to read, or
-    /// `None` if this member has no due range to read.
-    fn begin_rescan(&mut self, clock: &Clock) -> Option<Offset> {
-        // An interrupted rescan keeps its cutoff, or later ranges would overtake earlier ones.
-        let is_interrupted = self.rescan_position().is_some();
-        self.cutoff_ms = if is_interrupted { self.cutoff_ms.min(clock.shared_ms) } else { clock.shared_ms };
-        self.ranges.rewind();
-
-        let position = self.rescan_position()?;
-        self.turns.start_rescan();
-        Some(position)
+    /// The next new record to read. An earlier owner may have finished those at `next_offset`.
+    pub(super) fn first_unread(&self) -> Offset {
+        self.done.first_missing(self.next_offset.max(self.done_up_to))
     }
 
     /// Interrupts the rescan, or the pass over postponed records, because the broker can't serve [`Self::position`] now.
@@ -112,10 +79,6 @@ impl<R> Window<R> {
         } else {
             self.turns.defer_rescan(clock.now);
         }
-    }
-
-    fn rescan_position(&mut self) -> Option<Offset> {
-        self.ranges.rescan_position(self.cutoff_ms).filter(|&position| position < self.stop)
     }
 
     /// Leaves the record at `offset`, which is read next, and all later ones to the partition's next owner.
@@ -132,12 +95,6 @@ impl<R> Window<R> {
     /// Whether the records from [`Self::position`] on have been read before.
     pub fn is_rescanning(&self) -> bool {
         self.turns.is_rescanning() || self.postponed.runs.position().is_some()
-    }
-
-    /// When [`Self::position`] may start a rescan. Always in the future.
-    pub fn rescan_at(&self, clock: &Clock) -> Option<Instant> {
-        let due_ms = Some(self.ranges.earliest_ms()).filter(|&due_ms| due_ms != NEVER && !self.is_rescanning())?;
-        Some(self.turns.check_at(clock.at_shared_ms(due_ms), clock.now))
     }
 
     /// Moves the position to `offset`, because no record to deliver comes before it.
@@ -215,16 +172,8 @@ impl<R> Window<R> {
         true
     }
 
-    /// Passes a record to the rescan. Returns whether it is taken back, so that it is no longer done.
-    fn take_back(&mut self, record: &NewRecord<R>) -> bool {
-        let offset = record.offset;
-        let is_due = self.ranges.rescan(offset, record.times.waits_until(), self.cutoff_ms);
-        self.change();
-        if !is_due || self.entries.contains_key(&offset) {
-            self.turns.count_read_in_vain();
-            return false;
-        }
-
+    /// Makes a record unfinished that has stopped waiting in a range.
+    pub(super) fn take_back(&mut self, offset: Offset) {
         if offset < self.done_up_to {
             self.done.insert(offset.advance(1), self.done_up_to);
             self.done_up_to = offset;
@@ -234,15 +183,20 @@ impl<R> Window<R> {
 
         self.postponed.runs.cut(offset, offset.advance(1), &self.done);
         self.note_taken_back(offset);
-        true
     }
 
-    /// Returns the version that must be committed before a record that was spilled is delivered.
-    fn note_taken_back(&mut self, offset: Offset) -> Version {
+    /// Like [`Self::note_taken_back`], for a record that new records must not overtake. Returns the version.
+    fn note_reread(&mut self, offset: Offset) -> Version {
+        self.note_taken_back(offset);
+        self.reread_version = self.taken_back;
+        self.taken_back
+    }
+
+    /// Notes the version that must be committed before a record that was spilled is delivered.
+    fn note_taken_back(&mut self, offset: Offset) {
         self.taken_back = self.change();
         // So that one commit allows all deliveries, however far apart their offsets are.
         self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
-        self.taken_back
     }
 
     /// Enters a new delayed record into the ranges. Returns true if the record is spilled, and false if it stays in
@@ -375,7 +329,7 @@ impl<R> Window<R> {
         }
         if self.is_rescanning() {
             let was_spilled = true;
-            return self.take_back(&new_record) && self.add_entry(new_record, None, was_spilled, clock);
+            return self.rescan(&new_record) && self.add_entry(new_record, None, was_spilled, clock);
         }
         if offset < self.next_offset {
             return false;
@@ -395,13 +349,13 @@ impl<R> Window<R> {
         }
 
         if of_run.is_some() {
-            self.note_taken_back(offset);
+            self.note_reread(offset);
         }
         self.add_entry(new_record, history, of_run.is_some(), clock)
     }
 
     /// Adds the entry of a record that is not done. Returns false if it is a duplicate of an acknowledged record.
-    fn add_entry(
+    pub(super) fn add_entry(
         &mut self,
         new_record: NewRecord<R>,
         history: Option<DeliveryHistory>,
@@ -422,6 +376,8 @@ impl<R> Window<R> {
         let key = key.filter(|_| self.policy.by_key);
         let exhausted = deliveries >= self.policy.deliveries_max;
         let suspicion = if may_be_due && !was_spilled { self.recovery.suspicion_of(offset) } else { Suspicion::None };
+        let is_timer = self.checks_timers && times.waits_until().is_some();
+        let follows_taken_back = was_spilled || (times.due_ms.is_some() && self.follows_due());
         let entry = Entry {
             record,
             timestamp_ms,
@@ -429,12 +385,15 @@ impl<R> Window<R> {
             key,
             id,
             times,
-            needs_check: self.checks_timers && deliveries == 0 && times.waits_until().is_some(),
+            needs_check: is_timer,
+            checked_at: None,
+            timer_key: None,
+            is_doubted: false,
             deliveries: Deliveries { total: deliveries, ..Deliveries::default() },
             exhausted,
             first_ms,
             failure: exhausted.then(|| (DeliveryHistory::exhausted_reason(in_flight).into(), 0)),
-            since: if was_spilled { self.taken_back } else { Version::default() },
+            since: if follows_taken_back { self.taken_back } else { Version::default() },
             renewed: false,
             suspicion,
             // A record counts as a duplicate until it is admitted as the first with its identity.
@@ -462,6 +421,11 @@ impl<R> Window<R> {
         } else if is_first_copy {
             self.admit(offset, wait, clock);
         }
+
+        // An earlier owner has finished later records, and one of those may have replaced this timer.
+        if is_timer && !was_spilled && offset < self.done.end() {
+            self.doubt(offset, clock.now);
+        }
         true
     }
 
@@ -481,7 +445,8 @@ impl<R> Window<R> {
 impl<R> Window<R> {
     /// Returns whether to read a record now. If the window is full, its postponed records are spilled first.
     pub fn prepare_read(&mut self, clock: &Clock) -> bool {
-        if !self.postponed.in_window.is_empty() && !self.has_capacity() {
+        // A doubted timer needs its record for the check, and is then usually gone.
+        if !self.postponed.in_window.is_empty() && !self.has_capacity() && self.doubted.is_empty() {
             while self.may_spill()
                 && let Some(offset) = self.postponed.in_window.pop_first()
             {
@@ -520,11 +485,15 @@ impl<R> Window<R> {
             return;
         }
 
-        let Some(Entry { bytes, deliveries, first_ms, failure, .. }) = self.entries.remove(&offset) else { return };
+        let Some(Entry { bytes, deliveries, first_ms, failure, timer_key, .. }) = self.entries.remove(&offset) else {
+            return;
+        };
         self.timers.remove(&(until, offset));
         self.bytes -= bytes;
         if key.or(id).is_some() {
-            self.postponed.places.insert(offset, Places { key, id });
+            self.postponed.places.insert(offset, Places { key, id, timer_key });
+        } else {
+            self.forget_timer_key(timer_key, offset);
         }
 
         let run = Run { end: offset.advance(1), earliest: until, until, deliveries, first_ms, failure };
@@ -546,7 +515,7 @@ impl<R> Window<R> {
         self.postponed.runs.cut(offset, offset.advance(1), &self.done);
         self.postponed.over_capacity = (!self.has_capacity()).then_some(offset);
 
-        let Places { key, id } = self.postponed.places.remove(&offset).unwrap_or_default();
+        let Places { key, id, timer_key } = self.postponed.places.remove(&offset).unwrap_or_default();
         let entry = Entry {
             record,
             timestamp_ms,
@@ -554,12 +523,15 @@ impl<R> Window<R> {
             key,
             id,
             times,
-            needs_check: false,
+            needs_check: self.checks_timers && times.waits_until().is_some(),
+            checked_at: None,
+            timer_key,
+            is_doubted: false,
             deliveries,
             exhausted: false,
             first_ms,
             failure,
-            since: self.note_taken_back(offset),
+            since: self.note_reread(offset),
             renewed: false,
             suspicion: Suspicion::None,
             phase: Phase::Queued,
@@ -583,8 +555,9 @@ impl<R> Window<R> {
         self.postponed.runs.cut(start, end, &self.done);
         self.finish_range(start, end);
 
-        while let Some((&offset, &Places { key, id })) = self.postponed.places.range(start..end).next() {
+        while let Some((&offset, &Places { key, id, timer_key })) = self.postponed.places.range(start..end).next() {
             self.postponed.places.remove(&offset);
+            self.forget_timer_key(timer_key, offset);
             self.release_key(key, offset);
             if let Some(copy) = id.and_then(|id| self.id_queues.remove(id, offset))
                 && let Some(entry) = self.entries.get_mut(&copy).filter(|entry| entry.phase == Phase::Duplicate)

@@ -139,6 +139,14 @@ impl Runs {
         }
     }
 
+    /// Makes one record of a run due now.
+    pub(super) fn make_due(&mut self, offset: Offset, done: &Ranges, now: Instant) {
+        let Some(run) = self.get(offset).cloned() else { return };
+        let end = offset.advance(1);
+        self.cut(offset, end, done);
+        self.add(offset, Run { end, earliest: now, until: now, ..run }, done, now);
+    }
+
     /// Starts, continues or ends a pass. A pass reads nothing from `stop` on.
     pub(super) fn advance(&mut self, stop: Offset, now: Instant) {
         if self.pass.is_none() && self.next_pass_at.is_some_and(|at| at <= now) {

@@ -271,6 +271,9 @@ impl<R> Window<R> {
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::Backoff { until };
             self.timers.insert((until, offset));
+            if entry.is_doubted {
+                self.doubted.insert(offset);
+            }
         }
     }
 
@@ -302,6 +305,8 @@ impl<R> Window<R> {
             self.recovery.solo_outcome = self.recovery.letter_outcome;
         }
         self.recovery.leased_suspects.remove(&offset);
+        self.unchecked.remove(&offset);
+        self.doubted.remove(&offset);
 
         let Some(entry) = self.entries.get(&offset) else { return };
         match entry.phase {
@@ -313,7 +318,6 @@ impl<R> Window<R> {
                 self.delayed.remove(&(entry.times.due_ms.unwrap_or_default(), offset));
             }
             Phase::Queued => {
-                self.unchecked.remove(&offset);
                 self.ready.remove(&offset);
                 self.redeliveries.remove(&(entry.since, offset));
                 self.poison_candidates.remove(&offset);
@@ -377,6 +381,7 @@ impl<R> Window<R> {
         self.unavailable.forget(offset);
         let entry = self.entries.remove(&offset)?;
         self.bytes -= entry.bytes;
+        self.forget_timer_key(entry.timer_key, offset);
         self.newest_ms = self.newest_ms.max(entry.timestamp_ms);
         self.finish_range(offset, offset.advance(1));
         self.release_key(entry.key, offset);

@@ -151,8 +151,9 @@ impl PartitionOpener {
         let dedup = self.member.options.dedup.clone().filter(|_| owned.origin.is_none());
         let stop = self.member.options.stop.clone();
         let keyless_warning = self.member.keyless_warning.clone();
-        let options = ReadOptions { dedup, keyless_warning, stop, in_order, dead_batch_bytes_max };
         let group = self.member.options.group.clone();
+        let options =
+            ReadOptions { group: group.clone(), dedup, keyless_warning, stop, in_order, dead_batch_bytes_max };
         let solo = SoloAccess::new(self.member.solo_slot.clone(), group, owned.topic.clone(), partition);
 
         let is_open = owned.open(core, window, options, solo, subscribe);

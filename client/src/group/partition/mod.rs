@@ -8,12 +8,14 @@
 //! Invariants: records are delivered only while the partition is active. They can be settled until it is sealed, so the
 //! last commit covers every settlement. Refused commits are retried with backoff.
 
+mod buffered;
 pub(super) mod dedup;
+mod due;
 pub(super) mod keyless_warning;
 pub(super) mod probe;
 pub(super) mod reader;
 pub(super) mod solo;
-mod timers;
+pub(super) mod timers;
 pub(super) mod twin;
 
 use std::{
@@ -200,7 +202,7 @@ pub(super) struct PartitionEvents {
     pub(super) replaced: u64,
     /// Records dropped because a trim or retention removed them.
     pub(super) removed: u64,
-    /// Rescans of delayed records that were put off.
+    /// Reads of due records that were put off.
     pub(super) deferred_rescans: u64,
 }
 

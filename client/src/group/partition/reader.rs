@@ -1,7 +1,8 @@
 //! The reader of an open partition: decodes fetched batches, feeds their records into the window, and moves the
 //! subscription to where the window wants to read.
 //!
-//! The window chooses the next delivery. A rescan moves the subscription back to delayed records that have become due.
+//! The window chooses the next delivery. Delayed records that have become due come from the partition's index; see
+//! `due`. Below feature level 15, a rescan moves the subscription back to them.
 //! The dispatcher applies the circuit breaker. Suspects are delivered in batches. Only after a second crash is a
 //! suspect delivered solo, for which it needs the member's one solo slot.
 //!
@@ -15,23 +16,29 @@ use std::{
 };
 
 use busbar_delivery::{
-    times::Times,
+    times::{DELIVER_AT, Times},
     window::{Clock, DeliveryId, DropCounts, NewRecord, Truncated, Window},
 };
 use busbar_proto::{
     Offset, PartitionId,
-    batch::{BatchError, RecordView},
+    batch::{BatchError, BatchHeader, RecordView},
     ops::{Obstacle, RecordInspection, RecordStage},
 };
-use bytes::Bytes;
 use tokio::time::Instant;
 
+pub(in crate::group) use super::buffered::BufferedRecord;
 use super::{
-    AssignedPartition, Next, PartitionEvents, dedup::Dedup, keyless_warning::KeylessWarning, solo::SoloAccess,
-    timers::TimerChecks, twin,
+    AssignedPartition, Next, PartitionEvents,
+    buffered::{BatchCredit, BatchCursor, new_record, timer_hash},
+    dedup::Dedup,
+    due::{DuePages, DueRow},
+    keyless_warning::KeylessWarning,
+    solo::SoloAccess,
+    timers::TimerChecks,
+    twin,
 };
 use crate::{
-    consumer::{ConsumedRecord, Core, FetchedBatch, SharedCredit, UNDECODABLE_RETRY, opening::AssignmentEpoch},
+    consumer::{ConsumedRecord, Core, FetchedBatch, SharedCredit, UNDECODABLE_RETRY},
     decompression::BatchOpener,
     error::ConsumeError,
     group::{
@@ -42,8 +49,6 @@ use crate::{
     record::BatchRecords,
 };
 
-/// The memory that a record uses in addition to its payload.
-const RECORD_OVERHEAD_BYTES: usize = 200;
 /// Reopening a subscription discards what is in flight. So the reader waits for a position ahead of it, unless it is
 /// this many offsets away or this many unwanted bytes have arrived.
 const SEEK_OFFSETS: u64 = 1 << 16;
@@ -56,68 +61,10 @@ const DEFERRALS_LOGGED_MIN: u32 = 4;
 /// so the wait for an ordinary handler must be shorter.
 const PARK_AFTER: Duration = Duration::from_millis(500);
 
-/// A record in the window, with the credit of the batch that it keeps in memory.
-#[derive(Debug)]
-pub(in crate::group) struct BufferedRecord {
-    pub(in crate::group) record: Arc<ConsumedRecord>,
-    /// If the value is a whole batch that cannot be decoded: the number of records that its header declares.
-    pub(in crate::group) batch_records: Option<u32>,
-    credit: Option<Arc<BatchCredit>>,
-}
-
-impl BufferedRecord {
-    /// Returns a hash of the record's key.
-    pub(in crate::group) fn key(&self) -> Option<u64> {
-        self.record.key().map(|key| hash(key))
-    }
-
-    /// Copies the record out of its batch, so that a record that waits long does not hold the batch's credit.
-    pub(super) fn detach(&mut self) {
-        if self.credit.take().is_some() {
-            self.record = Arc::new(self.record.detached());
-        }
-    }
-}
-
-/// The credit that a batch uses. Dropping it returns the credit to the broker.
-#[derive(Debug)]
-struct BatchCredit {
-    core: Arc<Core>,
-    partition: PartitionId,
-    assignment_epoch: AssignmentEpoch,
-    bytes: usize,
-}
-
-impl Drop for BatchCredit {
-    fn drop(&mut self) {
-        self.core.consumed(self.partition, self.assignment_epoch, self.bytes);
-    }
-}
-
-/// The batch that is being decoded.
-#[derive(Debug)]
-struct BatchCursor {
-    batch: Bytes,
-    records: BatchRecords,
-    credit: Arc<BatchCredit>,
-}
-
-impl BatchCursor {
-    /// Decodes up to the first record at or after `position`, or up to an error. `None` at the end of the batch.
-    fn next_from(&mut self, position: Offset) -> Option<Result<RecordView, BatchError>> {
-        if position >= self.records.end() {
-            return None;
-        }
-        self.records.find(|decoded| match decoded {
-            Ok(view) => view.offset >= position,
-            Err(_) => true,
-        })
-    }
-}
-
 /// How a partition's records are read.
 #[derive(Debug)]
 pub(in crate::group) struct ReadOptions {
+    pub(in crate::group) group: String,
     pub(in crate::group) dedup: Option<Dedup>,
     pub(in crate::group) keyless_warning: Arc<KeylessWarning>,
     pub(in crate::group) stop: Option<StopCondition>,
@@ -155,6 +102,9 @@ pub(super) struct PartitionReader {
     options: ReadOptions,
     solo: SoloAccess,
     timers: TimerChecks,
+    due: DuePages,
+    /// A record with a delivery time was read, so it matters whether the topic has timers.
+    has_read_delayed: bool,
     batches: VecDeque<FetchedBatch>,
     /// Opens the first of `batches`.
     opener: BatchOpener,
@@ -188,6 +138,7 @@ impl PartitionReader {
         options: ReadOptions,
         solo: SoloAccess,
     ) -> Self {
+        let due = DuePages::new(&options.group, &mut window);
         Self {
             core,
             dispatcher: Dispatcher::new(owned.claim.partition, owned.control.clone(), &mut window),
@@ -200,6 +151,8 @@ impl PartitionReader {
             options,
             solo,
             timers: TimerChecks::default(),
+            due,
+            has_read_delayed: false,
             batches: VecDeque::new(),
             opener: BatchOpener::default(),
             cursor: None,
@@ -270,6 +223,10 @@ impl PartitionReader {
             return Some("has timers that wait for its key index");
         }
 
+        if self.due.is_failing() {
+            return Some("can't read its delayed records that are due");
+        }
+
         let subscription = self.core.one(partition)?;
         let subscription = subscription.lock();
         let is_failing = subscription.failures() > 0 && subscription.readable_end().is_none();
@@ -283,6 +240,7 @@ impl PartitionReader {
         let awaits_check = self.window.has_unchecked_timers() && !self.timers.is_failing();
         self.window.is_blocked()
             || awaits_check
+            || self.due.has_due()
             || (!has_fetched && readable_end.is_none_or(|end| self.read_up_to < end))
     }
 
@@ -292,7 +250,8 @@ impl PartitionReader {
         let readable_end = self.core.one(partition).and_then(|subscription| subscription.lock().readable_end());
         let may_read = !self.window.stops_before(next) && !self.waits_for_earlier();
         let has_unread = may_read && readable_end.is_some_and(|end| next < end);
-        has_unread || self.window.is_blocked() || self.window.has_unchecked_timers() || self.window.unsettled() > 0
+        let awaits_broker = self.window.has_unchecked_timers() || self.due.has_due();
+        has_unread || self.window.is_blocked() || awaits_broker || self.window.unsettled() > 0
     }
 
     /// Returns the events since the last call. `leases` is the number of leases that expired. Every change of the window
@@ -311,7 +270,7 @@ impl PartitionReader {
             malformed: std::mem::take(&mut self.malformed),
             removed: std::mem::take(&mut self.removed),
             replaced: std::mem::take(&mut self.timers.replaced),
-            deferred_rescans: std::mem::take(&mut self.deferred_rescans),
+            deferred_rescans: std::mem::take(&mut self.deferred_rescans) + std::mem::take(&mut self.due.deferred),
             duplicates,
             expired,
         }
@@ -367,15 +326,33 @@ impl PartitionReader {
             Gate::ProbeDue => return Next::ProbeDue,
         }
 
-        let log_start = self.timers.finish(owned, &mut self.window, clock);
+        self.note_timers(owned, clock);
+        let checked_from = self.timers.finish(owned, &mut self.window, clock);
         self.window.expire_timer_checks(clock.now);
+
+        // Neither index has the records below the log start. They must count as removed before a page passes them.
+        let log_start = checked_from.max(self.due.receive(owned, &mut self.window, clock));
         if let Some(notice) = log_start.and_then(|log_start| self.report_removed(owned, log_start, clock)) {
             return notice;
         }
+        self.due.finish_page(&mut self.window);
 
         let next = self.deliver_or_read(owned, turn, clock);
         self.timers.start(owned, &self.core, &self.window);
-        next
+        let query_at = self.due.start(owned, &self.core, &mut self.window, clock);
+        match next {
+            Next::Nothing(wake_at) => Next::Nothing(wake_at.into_iter().chain(query_at).min()),
+            next => next,
+        }
+    }
+
+    /// Turns the checks of timers on once the topic has timers, as a copy does when it is finished.
+    fn note_timers(&mut self, owned: &AssignedPartition, clock: &Clock) {
+        // A replay is wanted, whatever has happened to its key.
+        let may_have_timers = self.has_read_delayed && owned.origin.is_none();
+        if may_have_timers && !self.window.has_timers() && self.core.topic.view().has_timers() {
+            self.window.check_timers(clock.now);
+        }
     }
 
     fn deliver_or_read(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Next {
@@ -395,6 +372,9 @@ impl PartitionReader {
 
             if !self.window.prepare_read(clock) && !self.dispatcher.reads_beyond(&self.window, clock) {
                 return Next::Nothing(self.wake_at(clock));
+            }
+            if self.read_due(owned, clock) {
+                continue;
             }
             if let Some(next) = self.read(owned, clock) {
                 return next;
@@ -485,6 +465,31 @@ impl PartitionReader {
         let random = || self.core.cluster.env.random();
         let events = self.dispatcher.delivered(&mut self.window, (delivery_id, &record), turn, clock, random);
         Some(Next::Record(delivery_id, record, events))
+    }
+
+    /// Passes the next row of the index's page to the window. Returns false if there is none to pass now.
+    fn read_due(&mut self, owned: &AssignedPartition, clock: &Clock) -> bool {
+        if self.waits_for_earlier() || self.window.is_rescanning() {
+            return false;
+        }
+        let Some((page, DueRow { key, record })) = self.due.next_row() else { return false };
+
+        let offset = key.offset;
+        let meets_stop = record.as_ref().is_some_and(|(_, view)| self.options.stops_before(owned, view));
+        if meets_stop || self.window.stops_before(offset) {
+            self.window.stop_before_due(offset);
+            self.due.abandon_page();
+            return true;
+        }
+
+        let wanted = record.filter(|(_, view)| self.core.selection.wants(view));
+        let key_hash = wanted.as_ref().and_then(|(_, view)| view.key.as_deref()).map(timer_hash);
+        let new_record = wanted.map(|(header, view)| self.describe(owned, &header, view, None, clock).0);
+        if self.window.insert_due(&page, key, new_record, clock) {
+            self.note_key(offset, key_hash, clock);
+        }
+        self.due.finish_page(&mut self.window);
+        true
     }
 
     /// Takes one step towards the next record. Returns something if reading cannot go on or there is news for the
@@ -667,31 +672,56 @@ impl PartitionReader {
             return None;
         }
 
+        // The first timer of a partition turns the checks on only below.
+        let key_hash = view.key.as_deref().filter(|_| self.window.has_timers() || view.header(DELIVER_AT).is_some());
+        let key_hash = key_hash.map(timer_hash);
         if !self.core.selection.wants(&view) {
             self.filtered += u64::from(is_new);
             self.window.skip_to(offset.advance(1));
+            self.note_key(offset, key_hash, clock);
             return None;
         }
 
-        let id = self.options.dedup.as_ref().and_then(|dedup| dedup.identity(cursor.records.header(), &view));
-        if id.is_some() && view.key.is_none() {
-            self.options.keyless_warning.note(&self.core.topic);
-        }
-        let (times, malformed) = Times::read(|name| view.header(name).map(AsRef::as_ref));
+        let header = *cursor.records.header();
+        let credit = Some(cursor.credit.clone());
+        let (new_record, malformed) = self.describe(owned, &header, view, credit, clock);
         self.malformed += if is_new { u64::from(malformed) } else { 0 };
 
-        // A replay is wanted, whatever has happened to its key.
-        if times.due_ms.is_some() && owned.origin.is_none() {
-            self.window.check_timers(self.core.topic.view().has_timers());
-        }
-
-        let new_record = NewRecord { id, times, ..new_record(owned, view, Some(cursor.credit.clone()), None) };
         let is_inserted = self.window.insert(new_record, clock);
+        self.note_key(offset, key_hash, clock);
         // Neither the few records that a rescan takes from a batch, nor a record that must wait, may hold the credit.
         if is_inserted && (!is_new || self.window.is_deferred(offset)) {
             self.window.replace(offset, BufferedRecord::detach);
         }
         None
+    }
+
+    /// Describes a record for the window. Also returns the number of its time headers that are malformed.
+    fn describe(
+        &mut self,
+        owned: &AssignedPartition,
+        header: &BatchHeader,
+        view: RecordView,
+        credit: Option<Arc<BatchCredit>>,
+        clock: &Clock,
+    ) -> (NewRecord<BufferedRecord>, u32) {
+        let id = self.options.dedup.as_ref().and_then(|dedup| dedup.identity(header, &view));
+        if id.is_some() && view.key.is_none() {
+            self.options.keyless_warning.note(&self.core.topic);
+        }
+
+        let (times, malformed) = Times::read(|name| view.header(name).map(AsRef::as_ref));
+        if times.due_ms.is_some() {
+            self.has_read_delayed = true;
+            self.note_timers(owned, clock);
+        }
+        (NewRecord { id, times, ..new_record(owned, view, credit, None) }, malformed)
+    }
+
+    fn note_key(&mut self, offset: Offset, key_hash: Option<u64>, clock: &Clock) {
+        if let Some(key_hash) = key_hash.filter(|_| self.window.has_timers()) {
+            self.window.note_key(offset, key_hash, clock.now);
+        }
     }
 
     fn close_batch(&mut self) {
@@ -739,25 +769,4 @@ impl PartitionReader {
         self.close_batch();
         None
     }
-}
-
-/// A record without identity or times.
-fn new_record(
-    owned: &AssignedPartition,
-    view: RecordView,
-    credit: Option<Arc<BatchCredit>>,
-    batch_records: Option<u32>,
-) -> NewRecord<BufferedRecord> {
-    let offset = view.offset;
-    let timestamp_ms = view.timestamp_ms;
-    let key = view.key.as_deref().map(hash);
-    let record = ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view).shown_in(owned.origin.as_ref());
-    let bytes = record.payload_bytes() + RECORD_OVERHEAD_BYTES;
-    let record = BufferedRecord { record: Arc::new(record), batch_records, credit };
-    NewRecord { offset, timestamp_ms, bytes, key, id: None, times: Times::default(), record }
-}
-
-/// Hashes a key. A collision only means that two keys are ordered as if they were one.
-fn hash(key: &[u8]) -> u64 {
-    (key.len() as u64) << 32 | u64::from(crc32c::crc32c(key))
 }

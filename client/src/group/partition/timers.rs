@@ -1,17 +1,19 @@
-//! Asks a topic's key index whether the timers that are due are still the last records of their keys.
+//! Asks a topic's key index whether timers are still the last records of their keys.
 //!
 //! Invariant: a partition has one request at a time, and a failed one is repeated until the partition closes. So is a
 //! successful one until its response is taken, because a slow handler would otherwise find the response too old.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_delivery::window::{Clock, TIMER_CHECK_INTERVAL, Window};
-use busbar_proto::{Offset, limits::KEYS_PER_REQUEST_MAX};
+use busbar_proto::{Offset, PartitionId, TopicId, limits::KEYS_PER_REQUEST_MAX};
 use bytes::Bytes;
 use tokio::{sync::watch, time::Instant};
 
 use super::{AssignedPartition, reader::BufferedRecord};
-use crate::{consumer::Core, error::ClientError, keys, resilience::RETRY_BACKOFF, runtime::task::Kind};
+use crate::{
+    consumer::Core, error::ClientError, group::received::Received, keys, resilience::RETRY_BACKOFF, runtime::task::Kind,
+};
 
 /// The checks of one partition's timers.
 #[derive(Debug, Default)]
@@ -63,9 +65,11 @@ impl TimerChecks {
                 crate::time::sleep(delay).await;
             }
             while !sender.is_closed() {
+                // The response may miss any cancel that is acknowledged from now on.
+                let at = cluster.env.now();
                 let versions = keys::versions(&cluster, topic_id, partition, keys.clone()).await;
                 let has_failed = versions.is_err();
-                sender.send_replace(Some(Response { at: cluster.env.now(), versions }));
+                sender.send_replace(Some(Response { at, versions }));
                 inbox.wake();
                 if has_failed {
                     break;
@@ -116,4 +120,36 @@ impl TimerChecks {
         }
         Some(log_start)
     }
+}
+
+/// Finds the timers among `records` whose handler must not start, after they have waited between their delivery and
+/// that start. Returns their indexes. The caller gives them back, and the window then checks them itself.
+///
+/// It asks only about the timers whose check is too old, so it usually returns at once. A queue's worker does not need
+/// it, because its driver checks the records that are unstarted.
+pub(in crate::group) async fn find_replaced(records: &[&Received]) -> Vec<usize> {
+    let mut by_partition: BTreeMap<(TopicId, PartitionId), Vec<usize>> = BTreeMap::new();
+    for (index, record) in records.iter().enumerate() {
+        if record.deliver_at_ms().is_some()
+            && let Some((owned, id)) = record.in_window()
+            && owned.with_window(|window| window.has_old_check(id.offset, record.member.cluster.env.now()))
+                == Some(true)
+        {
+            by_partition.entry((owned.claim.topic, owned.claim.partition)).or_default().push(index);
+        }
+    }
+
+    let mut replaced = Vec::new();
+    for ((topic_id, partition), indexes) in by_partition {
+        let keys = indexes.iter().map(|&index| records[index].key().cloned().unwrap_or_default()).collect();
+        let versions = keys::versions(&records[0].member.cluster, topic_id, partition, keys).await;
+        // The window reports an index that fails, when it checks these timers.
+        let versions = versions.map(|versions| versions.offsets).unwrap_or_default();
+        for (position, index) in indexes.into_iter().enumerate() {
+            let is_last =
+                versions.get(position).is_some_and(|&version| keys::is_last(records[index].record(), version));
+            replaced.extend((!is_last).then_some(index));
+        }
+    }
+    replaced
 }

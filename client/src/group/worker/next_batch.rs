@@ -3,7 +3,8 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use crate::group::{
-    builder::RECORDS_MAX, consumer::GroupConsumer, error::GroupError, member::Member, received::Received,
+    builder::RECORDS_MAX, consumer::GroupConsumer, error::GroupError, member::Member, partition::timers::find_replaced,
+    received::Received,
 };
 
 /// The records so far. If the call is cancelled, they are given back without using up a delivery.
@@ -32,10 +33,8 @@ pub(in crate::group) async fn collect(
     widen_windows(&member, records_max.min(RECORDS_MAX));
 
     loop {
-        let mut batch = fill(consumer, &member, records_max, wait).await?;
-        if batch.is_empty() {
-            return Ok(batch);
-        }
+        let Some(first) = consumer.next().await? else { return Ok(Vec::new()) };
+        let mut batch = fill(consumer, &member, first, records_max, wait).await;
 
         // A trim may have come during the wait.
         batch.extract_if(.., |record| record.is_removed()).for_each(Received::give_back);
@@ -48,11 +47,10 @@ pub(in crate::group) async fn collect(
 async fn fill(
     consumer: &mut GroupConsumer,
     member: &Member,
+    first: Received,
     records_max: usize,
     wait: Duration,
-) -> Result<Vec<Received>, GroupError> {
-    let Some(first) = consumer.next().await? else { return Ok(Vec::new()) };
-
+) -> Vec<Received> {
     // Otherwise a lease would expire, or a rebalance take a record, before the application has seen it.
     let wait = wait.min(first.renewal().lease() / 2).min(member.options.revoke_timeouts.settle / 2);
     let deadline = member.cluster.env.now() + wait;
@@ -75,13 +73,21 @@ async fn fill(
         }
     }
 
+    // A timer may have been cancelled during the wait.
+    let records: Vec<&Received> = batch.0.iter().collect();
+    let mut replaced = find_replaced(&records).await;
+    replaced.sort_unstable();
+    for index in replaced.into_iter().rev() {
+        batch.0.remove(index).give_back();
+    }
+
     // The wait has used up part of the leases, and the application is promised a whole lease for each record.
     for record in &batch.0 {
         record.set_unstarted(false);
         // If the lease is lost, the application learns that when it settles the record.
         let _ = record.extend(record.renewal().lease());
     }
-    Ok(std::mem::take(&mut batch.0))
+    std::mem::take(&mut batch.0)
 }
 
 /// Lets each partition's *window*, which limits the records that are read and not done, hold a whole batch. The

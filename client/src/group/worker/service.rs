@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     error::ConsumeError,
-    group::{error::GroupError, received::Received},
+    group::{error::GroupError, internal::is_replaced_timer, received::Received},
 };
 
 /// See [`Worker::run_service`].
@@ -96,14 +96,17 @@ where
         // call gets a whole timeout of its own.
         let timeout = self.options.handler_timeout;
         let stopping = record.member.stopping.clone();
+        record.set_unstarted(true);
         let ready = stopping.run_until_cancelled(record.keep_leased(timeout, self.ready())).await;
         if self.failure.get().is_some() {
             stopping.cancel();
         }
         let Some(Ok(Some(mut service))) = ready else { return record.give_back() };
-        if record.extend(record.renewal().lease()).is_err() {
+        let is_gone = is_replaced_timer(&record).await || record.is_removed();
+        if is_gone || record.extend(record.renewal().lease()).is_err() {
             return record.give_back();
         }
+        record.set_unstarted(false);
 
         let decode = self.decode;
         let call = move |job: Job| match decode(&job) {

@@ -422,13 +422,14 @@ impl State {
     ) -> Option<describe_group_response::Partition> {
         let topic = self.topics.get(name)?;
         let log = &topic.partitions.get(*partition as usize)?.log;
+        let has_timers = topic.key_index && topic.compacted;
         Some(describe_group_response::Partition {
             topic_id: topic.id.clone(),
             topic: name.clone(),
             partition: *partition,
             log_start: Some(log.start),
             high_watermark: Some(log.end()),
-            delayed: log.count_delayed(&committed.clone().unwrap_or_default(), self.time_ms()),
+            delayed: log.count_delayed(&committed.clone().unwrap_or_default(), has_timers, self.time_ms()),
             committed,
             ..Default::default()
         })

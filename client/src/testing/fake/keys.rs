@@ -189,6 +189,10 @@ fn invalid(message: impl Into<String>) -> Refusal {
 
 /// A batch with only this record, at its offset.
 fn batch_of(record: &RecordView) -> Result<Bytes, Refusal> {
+    single_batch(record, ProducerState::NONE)
+}
+
+pub(super) fn single_batch(record: &RecordView, producer: ProducerState) -> Result<Bytes, Refusal> {
     let options = BatchOptions { max_bytes: limits::LARGE_BATCH_BYTES_MAX as usize, ..BatchOptions::default() };
     let mut builder = BatchBuilder::large(options, 0);
     let headers: Vec<_> = record.shared_headers().map(|(name, value)| (name, value.map(|it| &it[..]))).collect();
@@ -196,7 +200,7 @@ fn batch_of(record: &RecordView) -> Result<Bytes, Refusal> {
         .push_nullable(record.timestamp_ms, record.key.as_deref(), record.value.as_deref(), headers.iter().copied())
         .map_err(|_| Refusal::new(Reason::BatchTooLarge, "the record does not fit into a batch"))?;
 
-    let mut batch = BytesMut::from(&builder.build(ProducerState::NONE)[..]);
+    let mut batch = BytesMut::from(&builder.build(producer)[..]);
     batch::stamp(&mut batch, record.offset, 1);
     Ok(batch.freeze())
 }

@@ -94,15 +94,20 @@ impl Log {
         })
     }
 
-    /// Counts the records that a commit has not finished, and whose delivery time has not come.
-    pub(super) fn count_delayed(&self, committed: &v1::Committed, now_ms: i64) -> u64 {
+    /// Counts the records that a commit has not finished, and whose delivery time has not come. Timers that are
+    /// replaced or cancelled don't count.
+    pub(super) fn count_delayed(&self, committed: &v1::Committed, has_timers: bool, now_ms: i64) -> u64 {
         let offset = Offset::new(committed.offset);
         let start = offset.max(Offset::new(self.start));
         let progress = Progress::of(offset, &committed.state);
 
         let batches = self.batches.iter().filter(|(header, _)| header.next_offset() > start);
         let records = batches.flat_map(|(_, batch)| batch::records(batch.clone())).flatten().map_while(Result::ok);
-        let delayed = records.filter(|record| {
+        let mut records: Vec<_> = records.collect();
+        if has_timers {
+            records = BTreeMap::from_iter(records.into_iter().map(|it| (it.key.clone(), it))).into_values().collect();
+        }
+        let delayed = records.iter().filter(|record| {
             let (times, _) = Times::read(|name| record.header(name).map(|value| &value[..]));
             let due_ms = times.waits_until();
             record.offset >= start && due_ms > Some(now_ms) && !progress.is_finished(record.offset, due_ms)

@@ -8,6 +8,7 @@
 //! | `node`, `access` | servers and their connections; the checks around each call |
 //! | `service`, `publish`, `subscribe` | metadata and records |
 //! | `keys` | reads by key and conditional publishes |
+//! | `schedule` | the index of due times |
 //! | `admin`, `growth`, `racks`, `policies` | topics and the cluster |
 //! | `groups`, `members` | assignments and commits; the members' calls |
 //! | `queues`, `leases`, `queue_settings` | the calls of queues; one partition of a queue; its settings |
@@ -35,6 +36,7 @@ mod queue_settings;
 mod queues;
 mod racks;
 mod replays;
+mod schedule;
 mod service;
 mod state;
 mod subscribe;

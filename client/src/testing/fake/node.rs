@@ -16,6 +16,7 @@ use busbar_proto::{
     },
     v1::{
         admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer, keys_server::KeysServer,
+        schedule_server::ScheduleServer,
     },
 };
 use futures::StreamExt as _;
@@ -79,6 +80,7 @@ impl Node {
             }))
             .add_service(broker)
             .add_service(KeysServer::new(service.clone()).max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX))
+            .add_service(ScheduleServer::new(service.clone()))
             .add_service(TopicsServer::new(service.clone()))
             .add_service(TransactionsServer::new(service.clone()))
             .add_service(PoliciesServer::new(service.clone()))

@@ -80,6 +80,7 @@ pub(crate) struct Partition {
     /// The refusals of the next reads by key.
     pub(crate) key_read_faults: VecDeque<Reason>,
     pub(crate) keys: keys::KeyIndex,
+    pub(crate) due: super::schedule::DueIndex,
     /// Bytes of batches sent to subscriptions.
     pub(crate) sent_bytes: usize,
     /// Deadlines that publishes carried.

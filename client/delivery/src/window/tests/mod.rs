@@ -6,6 +6,7 @@ mod operator;
 mod postponed;
 mod recovery;
 mod spill;
+mod timers;
 mod timing;
 
 use super::*;

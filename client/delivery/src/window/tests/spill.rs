@@ -6,11 +6,12 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::delayed_ranges::RANGES_TARGET;
+use crate::delayed_ranges::{DueKey, PageSummary, RANGES_TARGET};
 
 /// The fixture's time at the start.
 const START_MS: i64 = 1000;
 const HOUR_MS: i64 = 3_600_000;
+const PAGE_ROWS: usize = 40;
 
 /// A partition and its current owner.
 struct Partition {
@@ -24,6 +25,8 @@ struct Partition {
     uncommitted: Vec<u64>,
     leased: Vec<(u64, u32)>,
     reads: u64,
+    /// The index's page that the owner is reading.
+    page: Option<(PageSummary, VecDeque<DueKey>)>,
 }
 
 impl Partition {
@@ -32,7 +35,55 @@ impl Partition {
         let mut fixture = Fixture::fresh(policy);
         let last_commit = fixture.commit();
         let acked = vec![false; log.len()];
-        Self { fixture, policy, log, last_commit, acked, uncommitted: vec![], leased: vec![], reads: 0 }
+        Self { fixture, policy, log, last_commit, acked, uncommitted: vec![], leased: vec![], reads: 0, page: None }
+    }
+
+    fn use_index(&mut self, uses_index: bool) {
+        self.page = None;
+        self.fixture.window.use_index(uses_index);
+    }
+
+    /// Answers the window's query as the index does, if a record is due.
+    fn query(&mut self) -> Option<(PageSummary, VecDeque<DueKey>)> {
+        let Fixture { window, clock } = &mut self.fixture;
+        window.spilled_due_ms().filter(|due_ms| *due_ms <= clock.shared_ms)?;
+        let query = window.due_query(clock)?;
+        let mut rows = Vec::new();
+        for range in &query.ranges {
+            for offset in range.start.get()..range.end.get() {
+                let due_ms = self.log[offset as usize].filter(|due_ms| *due_ms >= range.due_ms);
+                rows.extend(due_ms.map(|due_ms| DueKey { due_ms, offset: Offset::new(offset) }));
+            }
+        }
+        rows.sort();
+
+        let due = rows.iter().take(PAGE_ROWS).take_while(|row| row.due_ms <= query.until_ms).count();
+        let rest = rows.split_off(due);
+        let first = rest.iter().map(|row| row.offset).min().unwrap_or(Offset::new(u64::MAX));
+        let remaining: Vec<_> = query.ranges.iter().map(|range| (first.min(range.end), None)).collect();
+        let log_end = Offset::new(self.log.len() as u64);
+        Some((query.summary(log_end, rest.first().copied(), &remaining), rows.into()))
+    }
+
+    /// Passes one row of the index to the window. Returns false if no record is due.
+    fn read_due(&mut self) -> bool {
+        let Some((page, mut rows)) = self.page.take().or_else(|| self.query()) else { return false };
+        let Fixture { window, clock } = &mut self.fixture;
+        if let Some(row) = rows.pop_front() {
+            let DueKey { due_ms, offset } = row;
+            let times = Times { due_ms: Some(due_ms), expires_ms: None };
+            let record =
+                NewRecord { offset, timestamp_ms: 0, bytes: 10, key: None, id: None, times, record: offset.get() };
+            assert!(window.insert_due(&page, row, Some(record), clock), "{row:?} was not waiting");
+            self.reads += 1;
+        }
+
+        if rows.is_empty() {
+            window.finish_page(&page);
+        } else {
+            self.page = Some((page, rows));
+        }
+        true
     }
 
     /// Reads one record, as the partition reader does. Returns false if there is none or no space for it.
@@ -41,6 +92,11 @@ impl Partition {
         if !window.prepare_read(clock) {
             return false;
         }
+        if window.uses_index && !window.is_rescanning() && self.read_due() {
+            return true;
+        }
+
+        let Fixture { window, clock } = &mut self.fixture;
         let offset = window.position(clock, |offset| offset.get() < self.log.len() as u64).get();
         let Some(&due_ms) = self.log.get(offset as usize) else { return false };
         self.fixture.take_at(offset, None, Times { due_ms, expires_ms: None });
@@ -83,7 +139,9 @@ impl Partition {
     fn crash(&mut self) {
         self.uncommitted.drain(..).for_each(|offset| self.acked[offset as usize] = false);
         self.leased.clear();
+        let uses_index = self.fixture.window.uses_index;
         self.fixture = self.fixture.next_owner_with(&self.last_commit, self.policy);
+        self.use_index(uses_index);
     }
 
     fn release(&mut self) {
@@ -184,6 +242,39 @@ fn equal_delays_keep_their_order_and_a_long_rescan_lets_new_records_through() {
 }
 
 #[test]
+fn the_index_returns_each_record_once_in_the_order_of_due_times() {
+    let due_ms = |number| 2000 + scatter(number, 50) * 100;
+    let mut partition = Partition::new(10, (0..1000).map(|number| Some(due_ms(number))).collect());
+    partition.use_index(true);
+    partition.work_until(START_MS);
+    partition.reads = 0;
+
+    let mut delivered = partition.work_until(4000);
+    assert_eq!(partition.state().delayed.len(), 1);
+    partition.release();
+    delivered.extend(partition.work_until(HOUR_MS));
+
+    let mut want: Vec<u64> = (0..1000).collect();
+    want.sort_by_key(|&offset| due_ms(offset as i64));
+    assert_eq!((delivered, partition.reads), (want, 1000));
+}
+
+#[test]
+fn only_a_new_record_with_a_due_time_waits_for_those_from_the_index() {
+    let mut partition = Partition::new(10, vec![Some(2000); 6]);
+    partition.use_index(true);
+    partition.work_until(START_MS);
+    partition.fixture.advance(Duration::from_secs(1));
+    partition.log.extend([Some(2000), None]);
+    partition.acked.extend([false; 2]);
+    while partition.read() {}
+
+    assert_eq!([partition.deliver(), partition.deliver()], [Some(7), None]);
+    partition.commit();
+    assert_eq!(partition.work(usize::MAX), [0, 1, 2, 3, 4, 5, 6]);
+}
+
+#[test]
 fn after_a_crash_only_the_records_that_were_taken_back_are_suspects() {
     let mut partition = Partition::new(10, vec![Some(2000); 100]);
     partition.work_until(START_MS);
@@ -249,6 +340,8 @@ enum Step {
     SetClockBack(i64),
     Crash,
     Release,
+    /// The owner changes between the index and rescans, as members of two releases do.
+    UseIndex(bool),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -265,6 +358,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (1_i64..1000).prop_map(Step::SetClockBack),
         1 => Just(Step::Crash),
         2 => Just(Step::Release),
+        2 => prop::bool::weighted(0.7).prop_map(Step::UseIndex),
     ];
     prop::collection::vec(step, 1..200)
 }
@@ -292,6 +386,7 @@ impl Partition {
             Step::SetClockBack(_) => {}
             Step::Crash => self.crash(),
             Step::Release => self.release(),
+            Step::UseIndex(uses_index) => self.use_index(uses_index),
         }
     }
 }

@@ -73,6 +73,7 @@ impl Calls {
         while let Some(part) = parts.pop()
             && !self.give_up.is_cancelled()
         {
+            batch.give_back_replaced(part.clone()).await;
             let indexes = batch.runnable(part.clone());
             match self.call(&mut batch, &indexes, part == whole).await {
                 None => indexes.iter().for_each(|&index| batch.give_back(index)),

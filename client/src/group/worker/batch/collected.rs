@@ -20,6 +20,7 @@ use crate::group::{
     control::DeliveryAction,
     error::GroupError,
     member::Member,
+    partition::timers::find_replaced,
     received::Received,
     worker::{handler::HandlerError, renewal::LeaseEnd},
 };
@@ -142,6 +143,16 @@ impl Batch {
             }
         }
         holds_up_key
+    }
+
+    /// Gives back the timers of `part` that were replaced or cancelled while they waited in the batch.
+    pub(super) async fn give_back_replaced(&mut self, part: Range<usize>) {
+        let (indexes, records): (Vec<usize>, Vec<&Received>) =
+            part.filter_map(|index| Some((index, self.records[index].as_ref()?))).unzip();
+        let replaced = find_replaced(&records).await;
+        for position in replaced {
+            self.give_back(indexes[position]);
+        }
     }
 
     /// The records of `part` that a call may get. Those that another member has or waits for are given back, and so are
