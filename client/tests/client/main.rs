@@ -42,6 +42,7 @@ mod handler_unavailable;
 #[cfg(all(feature = "serde", feature = "testing"))]
 mod handlers;
 mod health;
+mod key_expiry;
 #[cfg(feature = "testing")]
 mod key_locks;
 mod key_topics;

@@ -1,7 +1,12 @@
 //! A node's service `Keys`. A request for conditional publishes meets the partition's next publish fault as a whole.
 
-use std::{collections::BTreeMap, future::pending};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    time::Duration,
+};
 
+use busbar_delivery::{key_expiry::EXPIRED_HEADER, times::key_expiry_ms};
 use busbar_proto::{
     ErrorCode, NodeId, Reason, Refusal,
     batch::{self, BatchBuilder, BatchHeader, BatchOptions, ProducerState, RecordView},
@@ -21,6 +26,8 @@ use super::{Log, Partition, PublishFault, State, publish::next_fault, service::S
 pub(crate) struct KeyIndex {
     batches: usize,
     records: BTreeMap<Bytes, Vec<RecordView>>,
+    /// The time, the offset and the key of each value that expires, until that time.
+    expiries: BTreeSet<(i64, u64, Bytes)>,
 }
 
 impl KeyIndex {
@@ -28,6 +35,7 @@ impl KeyIndex {
         for (_, batch) in log.batches.iter().skip(self.batches) {
             for record in batch::records(batch.clone()).into_iter().flatten().map_while(Result::ok) {
                 let Some(key) = record.key.clone() else { continue };
+                self.expiries.extend(key_expiry_ms(&record).map(|at_ms| (at_ms, record.offset.get(), key.clone())));
                 self.records.entry(key).or_default().push(record);
             }
         }
@@ -44,6 +52,21 @@ impl Partition {
     /// `None` if the key is absent.
     fn last_record(&self, key: &[u8]) -> Option<&RecordView> {
         self.retained(key).last().filter(|record| record.value.is_some())
+    }
+
+    fn expire_keys(&mut self, now_ms: i64) {
+        self.keys.catch_up(&self.log);
+        while self.keys.expiries.first().is_some_and(|(at_ms, ..)| *at_ms <= now_ms) {
+            let Some((_, version, key)) = self.keys.expiries.pop_first() else { break };
+            if self.last_record(&key).is_none_or(|last| last.offset.get() != version) {
+                continue;
+            }
+            let mut builder = BatchBuilder::new(BatchOptions::default());
+            if builder.push(now_ms, Some(&key[..]), None, &[(EXPIRED_HEADER, version.to_string())]).is_ok() {
+                self.log.push_built(&builder.build(ProducerState::NONE));
+            }
+        }
+        self.keys.catch_up(&self.log);
     }
 
     fn version(&self, key: &[u8], incarnation: u64) -> Option<Version> {
@@ -67,6 +90,28 @@ impl Topic {
 }
 
 impl State {
+    /// The partitions in which keys expire.
+    fn stores(&mut self) -> impl Iterator<Item = &mut Partition> {
+        let stores = self.topics.values_mut().filter(|topic| topic.key_index && topic.compacted);
+        stores.flat_map(|topic| &mut topic.partitions)
+    }
+
+    /// Stores the tombstones of all keys that have expired.
+    pub(super) fn expire_keys(&mut self) {
+        let now_ms = self.time_ms();
+        self.stores().for_each(|partition| partition.expire_keys(now_ms));
+    }
+
+    pub(super) fn time_until_key_expiry(&mut self) -> Option<Duration> {
+        let now_ms = self.time_ms();
+        let next_of = |partition: &mut Partition| {
+            partition.keys.catch_up(&partition.log);
+            partition.keys.expiries.first().map(|(at_ms, ..)| *at_ms)
+        };
+        let next_ms = self.stores().filter_map(next_of).min()?;
+        Some(Duration::from_millis(next_ms.saturating_sub(now_ms).try_into().unwrap_or(0)))
+    }
+
     fn topic_by_id(&self, id: &[u8]) -> Result<&Topic, Refusal> {
         let topic = self.topics.values().find(|topic| topic.id == id);
         topic.ok_or_else(|| Refusal::new(Reason::UnknownTopic, "no topic of that id"))
@@ -88,6 +133,7 @@ impl State {
             return Err(Refusal::new(Reason::NotLeader, "not here").led_by(leader));
         }
         partition.keys.catch_up(&partition.log);
+        self.expire_keys();
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! The task that expels silent members and workers, and aborts transactions that are open for too long.
+//! The task that expels silent members and workers, aborts transactions that are open for too long, and deletes expired
+//! keys.
 
 use std::sync::Weak;
 
@@ -23,15 +24,17 @@ pub(super) async fn run(shared: Weak<Shared>, mut changes: watch::Receiver<u64>)
 }
 
 impl State {
-    fn next_timeout(&self) -> Option<Instant> {
+    fn next_timeout(&mut self) -> Option<Instant> {
+        let key_expiry = self.time_until_key_expiry().and_then(|time| Instant::now().checked_add(time));
         let members = self.coordinator.groups.values().flat_map(|group| group.members.values());
         let workers = self.queues.values().flat_map(|queue| queue.workers.values());
         let members = members.filter_map(Member::expires_at);
         let workers = workers.map(|worker| worker.listed_until);
-        members.chain(workers).chain(self.transactions.open.values().copied()).min()
+        members.chain(workers).chain(self.transactions.open.values().copied()).chain(key_expiry).min()
     }
 
     fn time_out(&mut self, now: Instant) {
+        self.expire_keys();
         for name in Vec::from_iter(self.coordinator.groups.keys().cloned()) {
             let members = self.group(&name).members.iter();
             let silent = members.filter(|(_, member)| member.expires_at().is_some_and(|at| at <= now));
