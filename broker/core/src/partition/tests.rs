@@ -21,6 +21,7 @@ macro_rules! test_both_layouts {
 mod compaction;
 mod conditions;
 mod isolation;
+mod key_expiry;
 mod key_index;
 mod log;
 mod markers;

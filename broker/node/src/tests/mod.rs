@@ -10,6 +10,7 @@ mod group_offsets;
 mod handover;
 mod healing;
 mod in_sync;
+mod key_expiry;
 mod key_reads;
 mod leader_transfer;
 mod listeners;
