@@ -47,6 +47,7 @@ async fn keys_stay_linearizable_while_nodes_are_killed() -> anyhow::Result<()> {
 
     let journal = Journal::new(PARTITIONS, TICK);
     let stop = watch::Sender::new(false);
+    let following = tokio::spawn(journal.clone().follow_expiries(client.clone()));
     let mut tasks = JoinSet::new();
     for _ in 0..CLIENTS {
         let client = cluster.client().await?;
@@ -75,10 +76,12 @@ async fn keys_stay_linearizable_while_nodes_are_killed() -> anyhow::Result<()> {
 
     stop.send_replace(true);
     within(LIMIT, "the callers stop", async { Ok(tasks.join_all().await) }).await?;
+    following.abort();
+    drop(following.await);
     within(LIMIT, "the calls are checked", journal.clone().check(client)).await?;
     let counts = journal.counts();
     eprintln!("{counts:?}");
-    for count in ["mismatches", "gets", "pages", "locks-released", "compacted-records"] {
+    for count in ["mismatches", "gets", "pages", "expiries", "locks-released", "compacted-records"] {
         ensure!(counts.contains_key(count), "no {count}: {counts:?}");
     }
     cluster.finish().await

@@ -202,7 +202,7 @@ fn calls_on_keys_are_linearizable_and_a_lock_has_one_holder() {
     let output = simulate(&format!("--seed 1 --nodes 3 --seconds 10 --keys {light_load} --json"));
     let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
     let calls = ["conditional-puts", "puts", "mismatches", "gets", "versions", "pages"];
-    for count in calls.into_iter().chain(["locks-held", "compacted-records"]) {
+    for count in calls.into_iter().chain(["expiries", "locks-held", "compacted-records"]) {
         assert!(summary["keys"][count].as_u64() > Some(0), "{count}: {output}");
     }
 }

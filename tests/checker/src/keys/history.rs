@@ -9,8 +9,10 @@ pub struct History {
     pub is_compacted: bool,
     /// In any order.
     pub calls: Vec<Call>,
-    /// The records that a consumer has read after the last call, with their offsets.
+    /// The clients' records that a consumer has read after the last call, with their offsets.
     pub log: Vec<(u64, Record)>,
+    /// The leader's tombstones that any consumer has seen, in any order and perhaps several times.
+    pub expiries: Vec<Expiry>,
     /// The offset at which that consumer has stopped.
     pub end: u64,
 }
@@ -24,6 +26,30 @@ pub struct Record {
     pub key: u32,
     /// Whether the record makes its key absent.
     pub is_tombstone: bool,
+    /// Whether the leader ends the value.
+    pub lifetime: Lifetime,
+}
+
+/// When a value's key expires. The nodes' clocks differ and jump, so only what holds by every clock is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lifetime {
+    /// Not during the run.
+    Unlimited,
+    /// At any time.
+    Limited,
+    /// Long before the run, so no response may name the value.
+    Over,
+}
+
+/// A tombstone with which a leader has ended an expired key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Expiry {
+    /// The tombstone's offset.
+    pub offset: u64,
+    /// The number of its key.
+    pub key: u32,
+    /// The offset of the value that it names as expired.
+    pub version: u64,
 }
 
 /// A statement about a key: a condition, or a response.

@@ -1,11 +1,11 @@
 //! The partition's log before compaction, as far as the clients have seen it.
 //!
 //! A write with an unknown outcome may have been stored and compacted away unseen. Such *hidden* writes can only be in
-//! the *gaps*, which are the offsets at which no record is known.
+//! the *gaps*, which are the offsets at which no record is known. So can the tombstone of an expiry that nobody saw.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{History, KeyState, Op, Outcome, Page, Record, Rule, Violation, Write, broken};
+use super::{Expiry, History, KeyState, Lifetime, Op, Outcome, Page, Record, Rule, Violation, Write, broken};
 
 /// The records of a key that a story shows on each side of a position.
 const STORY_RECORDS: usize = 4;
@@ -19,8 +19,10 @@ pub(super) struct Log {
     /// Whether each record is a tombstone, by its key and offset.
     by_key: BTreeMap<(u32, u64), bool>,
     gaps: BTreeSet<u64>,
-    /// The keys for which a hidden write has a tombstone.
+    /// The keys for which a hidden write has a tombstone, or a value that expires.
     hidden_deletes: BTreeSet<u32>,
+    /// The offsets of the values that expire, and whose expiry was not seen.
+    expiring: BTreeSet<u64>,
 }
 
 impl Log {
@@ -35,24 +37,60 @@ impl Log {
             log.by_key.insert((record.key, offset), record.is_tombstone);
         }
 
+        let expiries = log.place_expiries(history, &records)?;
+
         let may_be_hidden = |write: &&Write| {
             history.is_compacted && write.outcome == Outcome::Unknown && log.first_offset_of(write).is_none()
         };
         let hidden: Vec<Record> = writes(history).filter(may_be_hidden).flat_map(|it| it.records.clone()).collect();
-        log.gaps = (0..history.end).filter(|offset| !records.contains_key(offset)).collect();
-        if log.gaps.len() > hidden.len() {
+        let is_known = |offset: &u64| records.contains_key(offset) || expiries.contains_key(offset);
+        log.gaps = (0..history.end).filter(|offset| !is_known(offset)).collect();
+        let hidden_expiries = log.expiring.len() + hidden.iter().filter(|record| expires(record)).count();
+        if log.gaps.len() > hidden.len() + hidden_expiries {
             return broken(Rule::Foreign, format!("the offsets {:?} have more records than {hidden:?}", log.gaps));
         }
-        log.hidden_deletes = hidden.iter().filter(|record| record.is_tombstone).map(|record| record.key).collect();
+        let deletes = hidden.iter().filter(|record| record.is_tombstone || expires(record));
+        log.hidden_deletes = deletes.map(|record| record.key).collect();
 
         // A version tells the key of a hidden value.
-        for state in history.calls.iter().filter_map(|call| reported_state(&call.op)) {
+        let reported = history.calls.iter().filter_map(|call| reported_state(&call.op));
+        for state in reported.chain(expiries.values().map(expired_state)) {
             let is_sent = hidden.iter().any(|record| record.key == state.key && !record.is_tombstone);
             if let Some(offset) = state.version.filter(|offset| is_sent && log.gaps.remove(offset)) {
                 log.by_key.insert((state.key, offset), false);
             }
         }
+
+        for expiry in expiries.values() {
+            let is_unlimited = records.get(&expiry.version).is_some_and(|record| !expires(record));
+            if is_unlimited || !log.may_hold(expired_state(expiry), expiry.offset) {
+                return broken(Rule::WrongExpiry, format!("{expiry:?}; {}", log.story(expiry.key, expiry.offset)));
+            }
+        }
+        check_served(history, &records)?;
         Ok(log)
+    }
+
+    /// Adds the leader's tombstones, and returns them by offset.
+    fn place_expiries(
+        &mut self,
+        history: &History,
+        records: &BTreeMap<u64, Record>,
+    ) -> Result<BTreeMap<u64, Expiry>, Violation> {
+        self.expiring = records.iter().filter(|(_, record)| expires(record)).map(|(offset, _)| *offset).collect();
+        let mut expiries = BTreeMap::new();
+        for &expiry in &history.expiries {
+            if expiry.offset >= history.end {
+                return broken(Rule::Lost, format!("{expiry:?}"));
+            }
+            let differs = expiries.insert(expiry.offset, expiry).is_some_and(|other| other != expiry);
+            if differs || records.contains_key(&expiry.offset) {
+                return broken(Rule::Foreign, format!("the offset of {expiry:?} has another record too"));
+            }
+            self.by_key.insert((expiry.key, expiry.offset), true);
+            self.expiring.remove(&expiry.version);
+        }
+        Ok(expiries)
     }
 
     /// Returns the records by offset. One record that was seen gives the offsets of its whole write.
@@ -104,7 +142,8 @@ impl Log {
             (last, Some(version)) => last == Some((version, false)),
             (None | Some((_, true)), None) => true,
             (Some((value, false)), None) => {
-                self.hidden_deletes.contains(&state.key) && self.gaps.range(value..position).next().is_some()
+                let may_be_deleted = self.hidden_deletes.contains(&state.key) || self.expiring.contains(&value);
+                may_be_deleted && self.gaps.range(value..position).next().is_some()
             }
         }
     }
@@ -137,6 +176,29 @@ impl Log {
         let name = |(offset, is_tombstone)| format!("{} at {offset}", if is_tombstone { "tombstone" } else { "value" });
         format!("key {key} has [{}]", records.into_iter().map(name).collect::<Vec<_>>().join(", "))
     }
+}
+
+fn expires(record: &Record) -> bool {
+    record.lifetime != Lifetime::Unlimited
+}
+
+/// The state that an expiry's key must have directly before the tombstone.
+fn expired_state(expiry: &Expiry) -> KeyState {
+    KeyState { key: expiry.key, version: Some(expiry.version) }
+}
+
+/// Checks that no response names a value whose lifetime was over when it was stored.
+fn check_served(history: &History, records: &BTreeMap<u64, Record>) -> Result<(), Violation> {
+    for call in &history.calls {
+        let version = match &call.op {
+            Op::Get(_, found) => found.map(|(offset, _)| offset),
+            op => reported_state(op).and_then(|state| state.version),
+        };
+        if version.and_then(|offset| records.get(&offset)).is_some_and(|record| record.lifetime == Lifetime::Over) {
+            return broken(Rule::ExpiredIsServed, format!("{call:?}"));
+        }
+    }
+    Ok(())
 }
 
 fn writes(history: &History) -> impl Iterator<Item = &Write> {

@@ -4,6 +4,8 @@
 //! prefix of the log. A stored write has the position of its first record, and a read may have any position at which its
 //! response is true. No call may have a lower position than one that had ended before it began. So it is enough to give
 //! each read, in the order of their starts, the lowest position that it can have.
+//!
+//! An expiry is a write of the leader, on the condition that the key still has the value that has expired.
 
 mod history;
 mod log;
@@ -12,7 +14,7 @@ mod tests;
 
 use std::{collections::BTreeMap, fmt};
 
-pub use self::history::{Call, History, Hold, KeyState, Op, Outcome, Page, Record, Write};
+pub use self::history::{Call, Expiry, History, Hold, KeyState, Lifetime, Op, Outcome, Page, Record, Write};
 use self::log::Log;
 
 /// A rule that a history can break.
@@ -32,6 +34,10 @@ pub enum Rule {
     FalseMismatch,
     /// A response was not true at any moment of its call.
     NotLinearizable,
+    /// A leader has deleted a key that was renewed, was absent, or had no expiry.
+    WrongExpiry,
+    /// A response names a value that had expired by every clock.
+    ExpiredIsServed,
     /// Two clients held a lock at once.
     Overlap,
     /// A lock's token is not greater than that of the holder before.

@@ -8,7 +8,7 @@ const KEY: u32 = 7;
 const OTHER: u32 = 8;
 
 fn value(id: u64) -> Record {
-    Record { id, key: KEY, is_tombstone: false }
+    Record { id, key: KEY, is_tombstone: false, lifetime: Lifetime::Unlimited }
 }
 
 fn tombstone(id: u64) -> Record {
@@ -34,12 +34,18 @@ fn version(time: Range<u64>, version: impl Into<Option<u64>>) -> Call {
 fn verdict(calls: &[Call], log: &[Record]) -> Option<Rule> {
     let end = log.len() as u64;
     let log = (0..).zip(log.iter().copied()).collect();
-    check(&History { is_compacted: false, calls: calls.to_vec(), log, end }).err().map(|violation| violation.rule)
+    check(&History { calls: calls.to_vec(), log, end, ..History::default() }).err().map(|violation| violation.rule)
 }
 
 /// Compaction has removed all records below `end`.
 fn verdict_of_compacted(calls: &[Call], end: u64) -> Option<Rule> {
-    let history = History { is_compacted: true, calls: calls.to_vec(), log: Vec::new(), end };
+    verdict_with_expiries(calls, &[], end)
+}
+
+/// Each expiry is the offset of a tombstone, and that of the value which it names.
+fn verdict_with_expiries(calls: &[Call], expiries: &[(u64, u64)], end: u64) -> Option<Rule> {
+    let expiries = expiries.iter().map(|&(offset, version)| Expiry { offset, key: KEY, version }).collect();
+    let history = History { is_compacted: true, calls: calls.to_vec(), log: Vec::new(), expiries, end };
     check(&history).err().map(|violation| violation.rule)
 }
 
@@ -134,6 +140,33 @@ fn compaction_hides_only_writes_with_unknown_outcomes() {
     let calls = |last: Option<u64>| [hidden.clone(), version(3..4, 0), delete.clone(), version(7..8, last)];
     assert_eq!(verdict_of_compacted(&calls(None), 2), None);
     assert_eq!(verdict_of_compacted(&calls(Some(0)), 2), Some(Rule::NotLinearizable), "a deleted key is back");
+}
+
+#[test]
+fn an_expiry_deletes_only_the_value_that_has_expired() {
+    let expiring = put(1..2, Record { lifetime: Lifetime::Limited, ..value(1) }, 0);
+    let renewed = |offset| [expiring.clone(), put(3..4, value(2), offset)];
+    assert_eq!(verdict_with_expiries(&renewed(2), &[(1, 0), (1, 0)], 3), None);
+    assert_eq!(verdict_with_expiries(&renewed(1), &[(2, 0)], 3), Some(Rule::WrongExpiry), "renewed");
+    assert_eq!(verdict_with_expiries(&renewed(1), &[(2, 1)], 3), Some(Rule::WrongExpiry), "has no expiry");
+    assert_eq!(verdict_with_expiries(&renewed(3), &[(1, 0), (2, 0)], 4), Some(Rule::WrongExpiry), "twice");
+
+    let unseen = [&renewed(1)[..], &[version(5..6, None)]].concat();
+    assert_eq!(verdict_of_compacted(&unseen, 3), Some(Rule::NotLinearizable));
+}
+
+#[test]
+fn an_expired_key_is_absent_only_with_its_tombstone_and_stays_so() {
+    let stored = |lifetime| put(1..2, Record { lifetime, ..value(1) }, 0);
+    let absent = [stored(Lifetime::Limited), version(3..4, 0), version(5..6, None)];
+    assert_eq!(verdict_with_expiries(&absent, &[(1, 0)], 2), None);
+    assert_eq!(verdict_of_compacted(&absent, 2), None, "compaction has hidden the tombstone");
+    assert_eq!(verdict_of_compacted(&absent, 1), Some(Rule::NotLinearizable), "absent by a clock alone");
+
+    let back = [&absent[..], &[version(7..8, 0)]].concat();
+    assert_eq!(verdict_with_expiries(&back, &[(1, 0)], 2), Some(Rule::NotLinearizable));
+    let served = [stored(Lifetime::Over), version(3..4, 0)];
+    assert_eq!(verdict_with_expiries(&served, &[(1, 0)], 2), Some(Rule::ExpiredIsServed));
 }
 
 #[test]

@@ -11,15 +11,16 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::Context as _;
-use busbar_checker::keys::{self as checker, Call, History, Hold, KeyState, Op, Outcome, Page, Write};
+use busbar_checker::keys::{self as checker, Call, Expiry, History, Hold, KeyState, Lifetime, Op, Outcome, Page, Write};
 use busbar_client::{
     Cleanup, Client, Condition, ConsumedRecord, KeyError, KeyRecord, Keys, Producer, Record, TopicOptions, Version,
     internal::publish_if_once, partition_of_key,
 };
+use busbar_delivery::key_expiry::EXPIRED_HEADER;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -39,6 +40,13 @@ const TICKS_PER_NEW_KEY: u32 = 10;
 const OLD_KEY_PERCENT: u32 = 15;
 const RETIRE_PERCENT: u32 = 50;
 const TOMBSTONE_PERCENT: u32 = 30;
+/// The share of the compacted topic's values that have an expiry.
+const EXPIRY_PERCENT: u32 = 40;
+/// About as long as the nodes' clocks differ, and as a key waits for its next write.
+const LIFETIME_MS: Range<u64> = 0..1_500;
+/// Times that are past, and that are ahead, by every clock of a run.
+const PAST_MS: i64 = 1_000_000_000_000;
+pub(crate) const FUTURE_MS: i64 = 7_000_000_000_000;
 /// The share of conditional publishes whose caller stops waiting, and after how long.
 const CANCEL_PERCENT: u32 = 3;
 const CANCEL_MS: Range<u64> = 0..6;
@@ -82,6 +90,8 @@ pub(crate) struct Journal {
 struct Entries {
     /// By topic and partition.
     calls: BTreeMap<(&'static str, u32), Vec<Call>>,
+    /// Those of the compacted topic, by partition.
+    expiries: BTreeMap<u32, BTreeSet<Expiry>>,
     holds: Vec<Hold>,
     /// All keys in use are below this number.
     keys: u32,
@@ -146,9 +156,37 @@ impl Journal {
         }
     }
 
+    /// Notes the record if it is the tombstone of an expiry, and returns whether it is.
+    fn note_expiry(&self, record: &ConsumedRecord) -> bool {
+        let Some(version) = record.header(EXPIRED_HEADER) else { return false };
+        let (offset, checker::Record { key, .. }) = seen(record);
+        let expiry = Expiry { offset, key, version: number_in(version).unwrap_or(u64::MAX) };
+        let is_new = self.entries().expiries.entry(record.partition()).or_default().insert(expiry);
+        self.add("expiries", is_new.into());
+        true
+    }
+
+    /// Notes the tombstones of expiries before compaction removes them. Runs until it is dropped.
+    pub(crate) async fn follow_expiries(self: Arc<Self>, client: Client) {
+        loop {
+            if let Err(error) = self.read_expiries(&client).await {
+                tracing::debug!(%error, "the reader of expiries starts again");
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn read_expiries(&self, client: &Client) -> anyhow::Result<()> {
+        let mut consumer = client.consumer(TOPICS[1]).build().await?;
+        while let Some(record) = consumer.next().await? {
+            self.note_expiry(&record);
+        }
+        Ok(())
+    }
+
     /// Counts what compaction has removed, which shows whether a run has covered it.
-    fn count_removed(&self, history: &History) {
-        self.add("compacted-records", history.end.saturating_sub(history.log.len() as u64));
+    fn count_removed(&self, history: &History, kept_records: usize) {
+        self.add("compacted-records", history.end.saturating_sub(kept_records as u64));
         let mut gone = BTreeSet::new();
         for call in &history.calls {
             if let Op::Get(key, Some(_)) = call.op {
@@ -167,6 +205,7 @@ impl Journal {
     }
 
     /// Reads each key and each log, and checks all calls so far. No other call may be running, and no fault.
+    /// If keys still expire, [`Self::follow_expiries`] must have ended, or it could see an offset beyond the log.
     pub(crate) async fn check(self: Arc<Self>, client: Client) -> anyhow::Result<()> {
         for topic in TOPICS {
             let keys = client.keys(topic);
@@ -175,10 +214,14 @@ impl Journal {
                 for key in self.keys_of(partition) {
                     self.get(topic, &keys, key).await.with_context(|| format!("get key {key} of {}", place()))?;
                 }
-                let (log, end) = read_log(&client, topic, partition).await.with_context(place)?;
+                let (records, end) = read_log(&client, topic, partition).await.with_context(place)?;
+                let log = records.iter().filter(|record| !self.note_expiry(record)).map(seen).collect();
+                let is_compacted = topic != TOPICS[0];
+                let expiries = self.entries().expiries.get(&partition).filter(|_| is_compacted).cloned();
+                let expiries = Vec::from_iter(expiries.unwrap_or_default());
                 let calls = self.entries().calls.get(&(topic, partition)).cloned().unwrap_or_default();
-                let history = History { is_compacted: topic != TOPICS[0], calls, log, end };
-                self.count_removed(&history);
+                let history = History { is_compacted, calls, log, expiries, end };
+                self.count_removed(&history, records.len());
                 checker::check(&history).with_context(place)?;
             }
         }
@@ -193,12 +236,12 @@ impl Journal {
     }
 }
 
-async fn read_log(client: &Client, topic: &str, partition: u32) -> anyhow::Result<(Vec<(u64, checker::Record)>, u64)> {
+async fn read_log(client: &Client, topic: &str, partition: u32) -> anyhow::Result<(Vec<ConsumedRecord>, u64)> {
     let mut consumer = client.consumer(topic).partitions([partition]).build().await?;
     let mut backlog = consumer.backlog().await?;
     let mut log = Vec::new();
     while let Some(record) = backlog.next().await? {
-        log.push(seen(&record));
+        log.push(record);
     }
     let end = consumer.positions().get(&partition).copied().unwrap_or_default();
     Ok((log, end))
@@ -222,7 +265,12 @@ async fn publish_twice(
 fn seen(record: &ConsumedRecord) -> (u64, checker::Record) {
     let id = record.header(ID_HEADER).and_then(|id| number_in(id)).unwrap_or(u64::MAX);
     let key = record.key().and_then(|key| number_in(key)).unwrap_or(u32::MAX);
-    (record.offset(), checker::Record { id, key, is_tombstone: record.is_null() })
+    let lifetime = match record.key_expires_at_ms() {
+        None | Some(FUTURE_MS) => Lifetime::Unlimited,
+        Some(PAST_MS) => Lifetime::Over,
+        Some(_) => Lifetime::Limited,
+    };
+    (record.offset(), checker::Record { id, key, is_tombstone: record.is_null(), lifetime })
 }
 
 fn number_in<N: std::str::FromStr>(bytes: &[u8]) -> Option<N> {
@@ -356,13 +404,29 @@ impl Caller {
     }
 
     fn new_record(&mut self, key: u32, is_tombstone: bool) -> (checker::Record, Record) {
-        let noted = checker::Record { id: self.journal.stamp(), key, is_tombstone };
-        let record = if noted.is_tombstone {
+        let has_expiry = !is_tombstone && self.topic == TOPICS[1] && self.percent(EXPIRY_PERCENT);
+        let (lifetime, expiry) = has_expiry.then(|| self.draw_expiry()).unzip();
+        let lifetime = lifetime.unwrap_or(Lifetime::Unlimited);
+        let noted = checker::Record { id: self.journal.stamp(), key, is_tombstone, lifetime };
+        let mut record = if noted.is_tombstone {
             Record::tombstone(key_name(key))
         } else {
             Record::new(".".repeat(self.rng.random_range(FILLER_BYTES))).key(key_name(key))
         };
+        if let Some(time) = expiry {
+            record = record.key_expires_at(time);
+        }
         (noted, record.header(ID_HEADER, noted.id.to_string()))
+    }
+
+    /// The times are absolute, because a client's idea of the brokers' clock follows a wrong one.
+    fn draw_expiry(&mut self) -> (Lifetime, SystemTime) {
+        let at = |time_ms: i64| UNIX_EPOCH + Duration::from_millis(time_ms.unsigned_abs());
+        match self.rng.random_range(0..10) {
+            0 => (Lifetime::Unlimited, at(FUTURE_MS)),
+            1..4 => (Lifetime::Over, at(PAST_MS)),
+            _ => (Lifetime::Limited, SystemTime::now() + Duration::from_millis(self.rng.random_range(LIFETIME_MS))),
+        }
     }
 
     async fn publish_if(

@@ -16,7 +16,7 @@ use busbar_client::Client;
 use busbar_proto::compaction::KeyHash;
 use tokio::time::sleep;
 
-use self::callers::{Caller, LEASE, key_name, topic_options};
+use self::callers::{Caller, FUTURE_MS, LEASE, key_name, topic_options};
 pub(super) use self::callers::{Journal, LOCKS, TOPICS};
 use super::{Workload, create, number_of, topics};
 use crate::{net::MachineId, rng::SimRng};
@@ -45,6 +45,10 @@ pub(super) async fn start(workload: &Workload, client: &Client) {
         target.created(&create(client, target.name, topic_options(target.name, partitions), 1).await.id);
     }
     let journal = workload.keys.get_or_init(|| Journal::new(partitions, Duration::from_millis(*rng.pick(&TICK_MS))));
+    let following = journal.clone().follow_expiries(client.clone());
+    let stop = workload.stop.clone();
+    tokio::spawn(async move { stop.run_until_cancelled(following).await });
+
     for number in 0..CLIENTS + CONTENDERS {
         let address = MachineId::of_client(FIRST_ADDRESS + u32::from(number));
         let client = workload.client_at(address).await;
@@ -104,7 +108,8 @@ async fn contend(workload: Workload, mut caller: Caller, address: MachineId) {
 }
 
 /// Records what a replica's own index says of each key, as reads. Clients never see the index of a follower. Must run as
-/// a task of the replica's node, which must be caught up, and ends only once the index is available.
+/// a task of the replica's node, which must be caught up. Ends only once the index is available, and the leader has
+/// deleted each key that expires during the run, although no call meets it.
 pub async fn read_key_index(workload: Workload, replica: Arc<Replica>) {
     let Some(journal) = workload.keys.get() else { return };
     let first = number_of(&replica) - replica.partition().get();
@@ -114,15 +119,19 @@ pub async fn read_key_index(workload: Workload, replica: Arc<Replica>) {
     let keys = journal.keys_of(replica.partition().get());
     let hashes: Vec<KeyHash> = keys.iter().map(|key| KeyHash::of(key_name(*key).as_bytes())).collect();
     let began = journal.stamp();
-    let lookup = loop {
-        match async { replica.key_index()?.lookup(&hashes).await }.await {
-            Ok(lookup) => break lookup,
+    let values = loop {
+        match async { replica.key_index()?.values(&hashes).await }.await {
+            Ok((_, values)) => {
+                if values.iter().flatten().all(|value| value.expires_ms.is_none_or(|at_ms| at_ms == FUTURE_MS)) {
+                    break values;
+                }
+            }
             Err(refusal) => tracing::debug!(%refusal, "a key index can't be read yet"),
         }
         sleep(RETRY_DELAY).await;
     };
-    for (key, version) in keys.into_iter().zip(lookup.versions) {
-        let state = KeyState { key, version: version.map(|offset| offset.get()) };
+    for (key, value) in keys.into_iter().zip(values) {
+        let state = KeyState { key, version: value.map(|value| value.record.offset.get()) };
         journal.note(target.name, key, began, Op::Version(state));
     }
 }
