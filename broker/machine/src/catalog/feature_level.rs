@@ -62,6 +62,7 @@ impl FeatureLevel {
         "a publish with an idempotency key follows a policy's split",
         "owned topics follow their owners' settings, and patterns skip shadows and Kafka's skip dead letters",
         "a deleted topic goes into the trash",
+        "keys can expire",
     ];
 
     /// The highest level that this build shares with a node that supports the levels up to `number`.

@@ -53,7 +53,8 @@ fn values<'a>(records: impl IntoIterator<Item = (&'a str, &'a [(&'a str, &'a str
 
 /// Repeats a call while its error is retryable, as a client does.
 async fn retried<T>(call: impl AsyncFn() -> Result<T, Refusal>) -> Result<T, Refusal> {
-    let attempt = async || Some(call().await).filter(|result| !result.as_ref().is_err_and(|it| it.reason.is_retryable()));
+    let attempt =
+        async || Some(call().await).filter(|result| !result.as_ref().is_err_and(|it| it.reason.is_retryable()));
     eventually("the call has a result", attempt).await
 }
 
@@ -100,7 +101,8 @@ async fn put_if(broker: &Broker, key: &'static str, offset: Option<u64>) -> Writ
         doubt_ms: 0,
     };
     let attempt = async || {
-        let (_, mut outcomes) = broker.publish.publish_if(&CONTEXT, TOPIC, PARTITION, vec![write.clone()], None).await?;
+        let (_, mut outcomes) =
+            broker.publish.publish_if(&CONTEXT, TOPIC, PARTITION, vec![write.clone()], None).await?;
         match outcomes.remove(0) {
             WriteOutcome::Refused(refusal) => Err(refusal),
             outcome => Ok(outcome),
@@ -116,7 +118,9 @@ async fn expired(broker: &Broker) -> Vec<u64> {
     let mut versions: Vec<u64> = Vec::new();
     while reader.next_offset() < replica.bounds().1 {
         reader.readable().await.unwrap();
-        for (_, batch) in reader.next(1 << 20).await.unwrap().into_iter().flat_map(|it| batch::split(it.batches)).flatten() {
+        for (_, batch) in
+            reader.next(1 << 20).await.unwrap().into_iter().flat_map(|it| batch::split(it.batches)).flatten()
+        {
             for record in batch::records(batch).unwrap().map(Result::unwrap).filter(|record| record.value.is_none()) {
                 let version = record.header("busbar-key-expired").expect("only the leader deletes");
                 versions.push(str::from_utf8(version).unwrap().parse().unwrap());
@@ -146,8 +150,14 @@ async fn each_call_that_meets_an_expired_key_has_its_tombstone_stored_first() {
 
     ended.push(put(broker, "a", &PAST).await);
     let offsets = Offset::ZERO..Offset::new(u64::MAX);
-    let request =
-        KeyHistory { topic: TOPIC, partition: PARTITION, key: "a".into(), offsets, max_records: 0, newest_first: false };
+    let request = KeyHistory {
+        topic: TOPIC,
+        partition: PARTITION,
+        key: "a".into(),
+        offsets,
+        max_records: 0,
+        newest_first: false,
+    };
     let page = retried(async || broker.key_reads.history(&CONTEXT, &request, &mut Unlimited).await).await.unwrap();
     assert_eq!((page.current, page.batches.len()), (None, 0));
     assert_eq!(expired(broker).await, ended);
@@ -199,9 +209,8 @@ async fn only_a_copy_may_have_an_expiry_that_does_not_act_and_it_acts_once_the_t
     let letter = put(broker, "letter", &[PAST[0], ("busbar-dlq-topic", "source")]).await;
     assert_eq!(get(broker, &["copy"], true).await, [Some(copy)]);
 
-    let compact = |topic: &Topic| {
-        Ok((TopicConfig { cleanup: Cleanup::Compact, ..topic.config }, topic.properties.clone()))
-    };
+    let compact =
+        |topic: &Topic| Ok((TopicConfig { cleanup: Cleanup::Compact, ..topic.config }, topic.properties.clone()));
     let is_dry_run = false;
     broker.topics.reconfigure(&CONTEXT, &TOPIC.to_string(), is_dry_run, Consent::Given, compact).await.unwrap();
     assert_eq!(wait_for_expiries(broker, 1).await, [copy]);

@@ -73,7 +73,9 @@ impl Run {
                 readings.extend(machine.spawn(workload::read_key_index(self.workload.clone(), replica)));
             }
         }
-        self.until(HEAL_LIMIT, "each key index is available, without expired keys", |_| readings.iter().all(JoinHandle::is_finished))?;
+        self.until(HEAL_LIMIT, "each key index is available, without expired keys", |_| {
+            readings.iter().all(JoinHandle::is_finished)
+        })?;
 
         let check = self.world.clients.spawn(workload::check_keys(self.workload.clone()));
         self.until(HEAL_LIMIT, "a new client reads each key", |_| check.is_finished())?;

@@ -15,7 +15,9 @@ use std::{
 };
 
 use anyhow::Context as _;
-use busbar_checker::keys::{self as checker, Call, Expiry, History, Hold, KeyState, Lifetime, Op, Outcome, Page, Write};
+use busbar_checker::keys::{
+    self as checker, Call, Expiry, History, Hold, KeyState, Lifetime, Op, Outcome, Page, Write,
+};
 use busbar_client::{
     Cleanup, Client, Condition, ConsumedRecord, KeyError, KeyRecord, Keys, Producer, Record, TopicOptions, Version,
     internal::publish_if_once, partition_of_key,
