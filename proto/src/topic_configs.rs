@@ -11,6 +11,8 @@ pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 pub const REMOTE_STORAGE: &str = "remote.storage.enable";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 pub const RETENTION_MS: &str = "retention.ms";
+/// Gives a topic with a key index timers although it is not compacted, as an open copy of a compacted topic needs.
+pub const TIMERS: &str = "busbar.timers.enable";
 pub const UPLOAD_WITHIN_MS: &str = "busbar.upload.within.ms";
 /// A read-only config that lists the configs that are set and have no effect.
 pub const IGNORED_CONFIGS: &str = "busbar.ignored.configs";

@@ -18,6 +18,7 @@ pub(crate) struct TopicView {
     pub(crate) batch_bytes_max: usize,
     /// The topic is compacted, so each record needs a key.
     pub(crate) compacted: bool,
+    enables_timers: bool,
     /// The topic has a key index, so each record needs a key, and belongs in that key's partition.
     pub(crate) key_index: bool,
     /// `None` if records are not removed by age.
@@ -80,6 +81,7 @@ impl TopicView {
             id,
             batch_bytes_max,
             compacted: false,
+            enables_timers: false,
             key_index: topic.key_index,
             retention: None,
             earlier_counts: Vec::new(),
@@ -96,6 +98,12 @@ impl TopicView {
     /// Whether a later record with its key replaces a record that is not due yet.
     pub(crate) fn has_timers(&self) -> bool {
         self.key_index && self.compacted
+    }
+
+    /// Whether groups and queues drop replaced timers. An open copy of a topic with timers is not compacted yet, but
+    /// they do so there too.
+    pub(crate) fn checks_timers(&self) -> bool {
+        self.key_index && (self.compacted || self.enables_timers)
     }
 
     /// Whether the settings were changed after the topic was created.
@@ -162,6 +170,7 @@ impl TopicView {
             && let Some(config) = &topic.config
         {
             self.changes = topic.changes;
+            self.enables_timers = topic.enables_timers;
             if config.max_batch_bytes > 0 {
                 self.batch_bytes_max = config.max_batch_bytes.min(limits::LARGE_BATCH_BYTES_MAX) as usize;
             }

@@ -67,6 +67,7 @@ async fn topics_with_a_key_index_are_created_copied_and_have_timers() -> anyhow:
         Box::pin(a_copy_moves_each_record_to_its_key(&node)),
         Box::pin(a_copy_names_a_record_without_a_key_and_a_remedy(&node)),
         Box::pin(groups_and_queues_drop_replaced_timers(&node)),
+        Box::pin(an_open_copy_delivers_no_cancelled_timer(&node)),
     )?;
     node.cluster.finish().await
 }
@@ -218,5 +219,34 @@ async fn groups_and_queues_drop_replaced_timers(node: &Node) -> anyhow::Result<(
 
     let metrics = Scrape::of(&[node.cluster.node(1)?.http_address()?.to_owned()]).await?;
     ensure!(metrics.sum("busbar_queue_replaced_timers_total") == 2.0);
+    Ok(())
+}
+
+async fn an_open_copy_delivers_no_cancelled_timer(node: &Node) -> anyhow::Result<()> {
+    node.json("topic create alarms --partitions 1 --key-index --cleanup compact").await?;
+    let timer = |key: &'static str| Record::new(key).key(key).deliver_after(Duration::ZERO);
+    node.publish("alarms", [timer("cancelled"), Record::tombstone("cancelled"), timer("kept")]).await?;
+    node.json("topic copy alarms moved --keep-open").await?;
+
+    let queue = node.client.group("moved-queue").topics(["moved"]).queue().into();
+    for builder in [node.client.group("moved-group").topics(["moved"]), queue] {
+        let mut consumer = builder.build().await?;
+        let first_timer = within(LIMIT, "a timer", async {
+            loop {
+                let record = consumer.next().await?.context("closed")?;
+                let value = record.value().clone();
+                record.ack()?;
+                if !value.is_empty() {
+                    return anyhow::Ok(value);
+                }
+            }
+        });
+        ensure!(first_timer.await? == "kept");
+        consumer.close().await?;
+    }
+
+    node.json("topic copy alarms moved").await?;
+    let configs = node.client.admin().topic_configs().describe("moved").await?;
+    ensure!(configs.iter().any(|config| config.name == "busbar.timers.enable" && config.is_default));
     Ok(())
 }

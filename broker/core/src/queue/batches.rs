@@ -96,16 +96,18 @@ pub(crate) struct Batches {
     /// The partition is one of a queue's replay topic. A replay is wanted whatever has happened to its key, so it is no
     /// timer.
     pub(crate) has_replays: bool,
+    /// The topic has timers without compaction, as an open copy does.
+    pub(crate) enables_timers: bool,
 }
 
 impl Batches {
     pub(crate) fn new(replica: Arc<Replica>, budget: Arc<Semaphore>) -> Self {
-        Self { replica, budget, cache: Mutex::default(), has_replays: false }
+        Self { replica, budget, cache: Mutex::default(), has_replays: false, enables_timers: false }
     }
 
     pub(crate) fn has_timers(&self) -> bool {
         let config = self.replica.config();
-        config.key_index && config.cleanup.compacts() && !self.has_replays
+        config.key_index && (config.cleanup.compacts() || self.enables_timers) && !self.has_replays
     }
 
     /// The offset up to which the log can be read now.

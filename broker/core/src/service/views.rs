@@ -2,7 +2,7 @@
 //! protocol-neutral read model would only be a copy of these structs.
 
 use busbar_machine::catalog::{Catalog, Cleanup, Durability, Topic, TopicConfig};
-use busbar_proto::{GroupId, PartitionId, v1};
+use busbar_proto::{GroupId, PartitionId, topic_configs::TIMERS, v1};
 use bytes::Bytes;
 
 use crate::cluster::LocalNode;
@@ -41,7 +41,13 @@ pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::
         changes: topic.changes.count(),
         earlier_partition_counts: topic.earlier_counts.clone(),
         key_index: topic.config.key_index,
+        enables_timers: enables_timers(topic),
     }
+}
+
+/// Whether the topic has the config [`TIMERS`].
+pub(crate) fn enables_timers(topic: &Topic) -> bool {
+    topic.properties.get(TIMERS).is_some_and(|value| value == "true")
 }
 
 /// Whether [`topic()`] would return `view` again. It allocates nothing, and compares one partition of each Raft group.
@@ -49,10 +55,11 @@ pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::
 /// After a change of the metadata, the node checks every watched topic this way, and wakes only the watchers of those
 /// that differ. `set.partition` is the first partition of a Raft group.
 pub(crate) fn is_current(local: &LocalNode, catalog: &Catalog, topic: &Topic, view: &v1::Topic) -> bool {
-    let v1::Topic { name: _, id, partitions, config, changes, earlier_partition_counts, key_index: _ } = view;
+    let v1::Topic { name: _, id, partitions, config, changes, earlier_partition_counts, key_index: _, enables_timers: has_config } = view;
     let is_same_topic = id[..] == topic.id.as_bytes()[..]
         && partitions.len() == topic.partitions.len()
         && earlier_partition_counts.len() == topic.earlier_counts.len()
+        && *has_config == enables_timers(topic)
         && *changes == topic.changes.count()
         && *config == Some(topic_config(&catalog.config_of(topic)));
     if !is_same_topic {

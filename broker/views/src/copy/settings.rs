@@ -11,7 +11,7 @@ use busbar_proto::{
     limits::{BATCH_BYTES_DEFAULT, LARGE_BATCH_BYTES_MAX},
     topic_configs::{
         BACKUP, HISTORY_TRUNCATED, IGNORED_CONFIGS, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
-        MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, UPLOAD_WITHIN_MS,
+        MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, TIMERS, UPLOAD_WITHIN_MS,
     },
 };
 
@@ -57,6 +57,10 @@ impl Settings {
         Ok(Self { partitions: source.partitions.len() as u32, config, key_index, is_truncated, remote, deferred })
     }
 
+    fn has_timers(&self) -> bool {
+        self.key_index && is_compacted(&self.config)
+    }
+
     /// Creates an open target. Another cluster may have fewer nodes and no bucket, so it decides on both.
     pub(super) async fn create(
         &self,
@@ -81,7 +85,12 @@ impl Settings {
             }
         }
 
-        let options = TopicOptions {
+        // An open target is not compacted, so its readers would deliver the timers that are cancelled.
+        if self.has_timers() {
+            configs.insert(TIMERS.to_owned(), true.to_string());
+        }
+
+        let mut options = TopicOptions {
             partitions: self.partitions,
             replicas: replicas.unwrap_or(if is_same_cluster { self.config.replicas } else { 0 }),
             durability,
@@ -91,7 +100,15 @@ impl Settings {
             configs,
             ..TopicOptions::default()
         };
-        admin.create_topic(name, options).await?;
+        match admin.create_topic(name, options.clone()).await {
+            // The target's cluster may run a release that does not know the config.
+            Err(error) if self.has_timers() && error.reason() == Some(Reason::InvalidArgument) => {
+                options.configs.remove(TIMERS);
+                admin.create_topic(name, options).await?;
+                reporter.note(&format!("warning: until the copy is finished, {name} delivers cancelled timers"));
+            }
+            created => drop(created?),
+        }
 
         if !is_same_cluster && self.remote.get(REMOTE_STORAGE).is_some_and(|value| value == "true") {
             reporter
@@ -109,6 +126,12 @@ impl Settings {
         reporter: &dyn Reporter,
     ) -> anyhow::Result<()> {
         let mut changes = BTreeMap::from([MATCH_PATTERNS, MAX_MESSAGE_BYTES].map(|name| (name.to_owned(), None)));
+        if self.has_timers() {
+            // Compaction takes over. A release that does not know the config would refuse its removal.
+            let entries = admin.topic_configs().describe(name).await?;
+            let is_known = entries.iter().any(|entry| entry.name == TIMERS);
+            changes.extend(is_known.then(|| (TIMERS.to_owned(), None)));
+        }
         changes.extend(self.deferred.into_iter().map(|(name, value)| (name, Some(value))));
 
         // Copies are larger than their originals, and a source may be a segment above its limit. The margin is for the

@@ -130,7 +130,7 @@ impl DuePages {
         let due_at = clock.at_shared_ms(due_ms?);
 
         // A cancel is a new record.
-        if window.next_offset() > self.read_up_to && core.topic.view().has_timers() {
+        if window.next_offset() > self.read_up_to && core.topic.view().checks_timers() {
             self.read_up_to = window.next_offset();
             self.refreshes_left = REFRESHES_AFTER_NEW_RECORDS;
         }

@@ -346,11 +346,11 @@ impl PartitionReader {
         }
     }
 
-    /// Turns the checks of timers on once the topic has timers, as a copy does when it is finished.
+    /// Turns the checks of timers on once the topic has timers. It may become compacted while the member runs.
     fn note_timers(&mut self, owned: &AssignedPartition, clock: &Clock) {
         // A replay is wanted, whatever has happened to its key.
         let may_have_timers = self.has_read_delayed && owned.origin.is_none();
-        if may_have_timers && !self.window.has_timers() && self.core.topic.view().has_timers() {
+        if may_have_timers && !self.window.has_timers() && self.core.topic.view().checks_timers() {
             self.window.check_timers(clock.now);
         }
     }

@@ -378,7 +378,7 @@ impl Driver {
     /// The topics in which a scheduled record is a timer. A replay is wanted, whatever has happened to its key.
     fn topics_with_timers(&self) -> BTreeSet<TopicId> {
         let has_replays = |topic: &TopicWatch| ReplayTopic::origin_for(&topic.name, self.worker.queue.name()).is_some();
-        let with_timers = self.topics.iter().filter(|topic| topic.view().has_timers() && !has_replays(topic));
+        let with_timers = self.topics.iter().filter(|topic| topic.view().checks_timers() && !has_replays(topic));
         with_timers.map(|topic| topic.view().id).collect()
     }
 

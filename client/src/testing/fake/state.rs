@@ -256,6 +256,7 @@ impl State {
             changes: topic.changes,
             earlier_partition_counts: topic.earlier_counts.clone(),
             key_index: topic.key_index,
+            enables_timers: false,
         })
     }
 

@@ -35,7 +35,7 @@ use crate::{
         Batches, Handle, LedPartition, LocalQueue, Memory, OutageReport, QueuePartition, Stage,
         settings::{PartitionSettings, Rules, Settings, Start},
     },
-    service::{groups::router::ShardRouter, policies::faults, topic_lookup::require_undisputed},
+    service::{groups::router::ShardRouter, policies::faults, topic_lookup::require_undisputed, views},
 };
 
 /// How often the task checks its leadership and its settings and, while workers ask, its claim.
@@ -135,6 +135,8 @@ impl Leader {
     ) -> Result<Arc<Handle>, Refusal> {
         let node = &shared.node;
         let now = clock(node).now;
+        let enables_timers =
+            node.catalog.read(|catalog| catalog.topics().by_id(replica.topic()).is_some_and(views::enables_timers));
         let mut state = queue.state.lock();
         let mut leader = None;
         if state.get(key).is_none() {
@@ -144,6 +146,7 @@ impl Leader {
             let has_replays = source != topic.as_str();
             let mut batches = Batches::new(replica, node.queues.cache_budget.clone());
             batches.has_replays = has_replays;
+            batches.enables_timers = enables_timers;
             let handle = Handle::new(key, batches);
             state.add(handle.clone(), now);
             let topic = source.parse().unwrap_or_else(|_| topic.clone());

@@ -3,7 +3,7 @@
 use busbar_machine::catalog::{Backup, Durability, MATCH_PATTERNS, TopicConfig, UPLOAD_WITHIN_MS_MIN};
 pub use busbar_proto::topic_configs::{
     BACKUP, DELETE_RETENTION_MS, HISTORY_TRUNCATED, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
-    MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, UPLOAD_WITHIN_MS,
+    MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, TIMERS, UPLOAD_WITHIN_MS,
 };
 
 use crate::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
@@ -85,8 +85,8 @@ pub fn items(list: &str) -> impl Iterator<Item = &str> {
 /// What Busbar does with a config.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// The config has an effect. All but [`MATCH_PATTERNS`] and [`HISTORY_TRUNCATED`] set a field of the topic's
-    /// [`TopicConfig`].
+    /// The config has an effect. All but [`MATCH_PATTERNS`], [`HISTORY_TRUNCATED`] and [`TIMERS`] set a field of the
+    /// topic's [`TopicConfig`].
     Applied,
     /// Accepted if a majority of the replicas satisfies it.
     Quorum,
@@ -177,6 +177,8 @@ keys! {
     MATCH_PATTERNS, "", Boolean, "true", Applied,
         "whether a pattern such as orders.* can match the topic; if unset, not one for dead letters or replies";
     RETENTION_BY, "", Text(&["append_time", RECORD_TIME]), "append_time", Applied, "the time from which a record ages";
+    TIMERS, "", Boolean, "false", Applied,
+        "whether a topic with a key index has timers although it is not compacted; an open copy sets this";
     UPLOAD_WITHIN_MS, "", Long(UPLOAD_WITHIN_MS_MIN as i64), "", Applied,
         "with a backup or remote storage, the time within which a record is in the bucket";
     CLEANUP_POLICY, "log.cleanup.policy", List, "delete", Applied, "whether retention, compaction or both apply";
