@@ -55,7 +55,16 @@ pub(crate) fn enables_timers(topic: &Topic) -> bool {
 /// After a change of the metadata, the node checks every watched topic this way, and wakes only the watchers of those
 /// that differ. `set.partition` is the first partition of a Raft group.
 pub(crate) fn is_current(local: &LocalNode, catalog: &Catalog, topic: &Topic, view: &v1::Topic) -> bool {
-    let v1::Topic { name: _, id, partitions, config, changes, earlier_partition_counts, key_index: _, enables_timers: has_config } = view;
+    let v1::Topic {
+        name: _,
+        id,
+        partitions,
+        config,
+        changes,
+        earlier_partition_counts,
+        key_index: _,
+        enables_timers: has_config,
+    } = view;
     let is_same_topic = id[..] == topic.id.as_bytes()[..]
         && partitions.len() == topic.partitions.len()
         && earlier_partition_counts.len() == topic.earlier_counts.len()

@@ -117,7 +117,8 @@ impl Source {
 pub(super) fn hash_of(response: &v1::MetadataResponse) -> u64 {
     let mut hasher = DefaultHasher::new();
     response.nodes.hash(&mut hasher);
-    for v1::Topic { name, id, partitions, config, changes, earlier_partition_counts, key_index: _, enables_timers } in &response.topics
+    for v1::Topic { name, id, partitions, config, changes, earlier_partition_counts, key_index: _, enables_timers } in
+        &response.topics
     {
         (name, id, partitions, config, changes, earlier_partition_counts, enables_timers).hash(&mut hasher);
     }
