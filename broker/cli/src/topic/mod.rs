@@ -156,6 +156,9 @@ struct CreateArgs {
     /// retention
     #[arg(long)]
     key_index: bool,
+    /// Make the topic a key-value store, also for locks and timers. It stands for --key-index --cleanup compact
+    #[arg(long, conflicts_with_all = ["key_index", "cleanup"])]
+    store: bool,
     #[command(flatten)]
     remote: RemoteArgs,
     /// A config, as in `topic config`. It overrides the options above; may be repeated
@@ -345,9 +348,9 @@ async fn create_one(admin: &Admin, args: &CreateArgs, name: &str) -> anyhow::Res
         retention_bytes: args.retention_bytes.map_or(Retention::Unstated, Retention::Limit),
         retention_ms: args.retention.or(args.retention_ms).map_or(Retention::Unstated, Retention::Limit),
         max_batch_bytes: args.max_batch_bytes,
-        cleanup: args.cleanup.into(),
+        cleanup: if args.store { Cleanup::Compact } else { args.cleanup.into() },
         raft_groups: args.raft_groups.unwrap_or(0),
-        key_index: args.key_index,
+        key_index: args.key_index || args.store,
         configs,
     };
 

@@ -104,6 +104,9 @@ struct NewTopic {
     /// Keep a key index, for reads by key and conditional writes. It can't be changed. The topic can't grow, needs the
     /// durability `fsync`, and takes no default retention.
     key_index: Option<bool>,
+    /// Make the topic a key-value store, also for locks and timers. It stands for `key_index` and the cleanup
+    /// `compact`, which must be absent then.
+    store: Option<bool>,
     /// For each partition; null or 0 = no limit. Absent = the cluster's default, or else no limit.
     #[serde(default, deserialize_with = "null_as_zero")]
     retention_bytes: Option<u64>,
@@ -149,6 +152,11 @@ enum CleanupName {
     responses((status = CREATED, description = "The topic.", body = Topic)))]
 async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(StatusCode, Json<Topic>), Problem> {
     let partitions = within("partitions", new.partitions.unwrap_or(1), 1, PARTITIONS_PER_TOPIC_MAX)?;
+    let is_store = new.store == Some(true);
+    if is_store && (new.cleanup.is_some() || new.key_index.is_some()) {
+        return Err(Problem::invalid("store sets cleanup and key_index, so leave these out"));
+    }
+
     let options = TopicOptions {
         partitions,
         replicas: new.replicas.map_or(Ok(0), |replicas| within("replicas", replicas, 1, REPLICAS_MAX))?,
@@ -157,6 +165,7 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
             Some(DurabilityName::Replicated) => Durability::Replicated,
         },
         cleanup: match new.cleanup {
+            None if is_store => Cleanup::Compact,
             None | Some(CleanupName::Delete) => Cleanup::Delete,
             Some(CleanupName::Compact) => Cleanup::Compact,
             Some(CleanupName::Both) => Cleanup::Both,
@@ -165,7 +174,7 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
         retention_ms: new.retention_ms.map_or(Retention::Unstated, Retention::Limit),
         max_batch_bytes: new.max_batch_bytes,
         raft_groups: new.raft_groups.map_or(Ok(0), |groups| within("raft_groups", groups, 1, partitions))?,
-        key_index: new.key_index.unwrap_or(false),
+        key_index: new.key_index.unwrap_or(is_store),
         configs: new.configs.unwrap_or_default(),
     };
     let created = caller.client().admin().create_topic(new.name, options).await?;

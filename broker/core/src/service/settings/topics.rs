@@ -57,6 +57,8 @@ mapping! {
         cleanup: Cleanup,
         /// Whether the topic has a key index, for reads by key and conditional publishes. It can't be changed.
         key_index: bool,
+        /// A key-value store, also for locks and timers. It stands for `key_index: true` and `cleanup: compact`.
+        store: bool,
         /// How long a record is kept.
         retention: TimeLimit,
         /// How much a partition keeps.
@@ -85,6 +87,7 @@ impl TopicSpec {
             durability: Some(config.durability),
             cleanup: Some(config.cleanup),
             key_index: Some(config.key_index),
+            store: None,
             retention: Some(TimeLimit(config.retention_ms)),
             retention_bytes: Some(SizeLimit(config.retention_bytes)),
             max_batch_bytes: Some(Size(Some(config.max_batch_bytes.into()))),
@@ -111,6 +114,19 @@ impl TopicSpec {
             local_retention: all.local_retention.filter(|_| is_remote),
             local_retention_bytes: all.local_retention_bytes.filter(|_| is_remote),
             ..all
+        }
+    }
+
+    /// The same settings, with `store` replaced by the keys that it stands for.
+    fn without_preset(&self) -> Result<Self, Refusal> {
+        match self.store {
+            None | Some(false) => Ok(self.clone()),
+            Some(true) if self.cleanup.is_some() || self.key_index.is_some() => {
+                Err(invalid("`store` sets `cleanup` and `key_index`, so leave these out"))
+            }
+            Some(true) => {
+                Ok(Self { store: None, key_index: Some(true), cleanup: Some(Cleanup::Compact), ..self.clone() })
+            }
         }
     }
 
@@ -216,6 +232,7 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpe
     for (name, spec) in ordered {
         tokio::task::yield_now().await;
         let subject = format!("topic {name}");
+        let spec = &spec.without_preset().map_err(within(&subject))?;
         let existing = plan.catalog.topics().by_name(name).filter(|topic| topic.kind == TopicKind::Records).cloned();
         let planned = match existing {
             Some(topic) => {

@@ -35,7 +35,9 @@ export function openCreateTopic() {
     ...remoteValues(),
   };
   let hasKeyIndex = false;
-  const isTiered = () => values.cleanup === "delete" && !hasKeyIndex;
+  let isStore = false;
+  const cleanup = () => (isStore ? "compact" : values.cleanup);
+  const isTiered = () => cleanup() === "delete" && !hasKeyIndex;
   const body = () => [
     labelled("Name", input(values, "name", { required: true, autofocus: true })),
     h(
@@ -43,6 +45,44 @@ export function openCreateTopic() {
       labelled("Partitions", input(values, "partitions", { type: "number", min: 1, required: true })),
       labelled("Replicas", input(values, "replicas", { type: "number", min: 1, placeholder: "Default" })),
     ),
+    h(
+      "label.option",
+      checkbox(isStore, (checked) => (isStore = checked)),
+      "A key-value store, also for locks and timers: indexed and compacted. The topic can't grow.",
+    ),
+    !isStore && storageFields(values, hasKeyIndex, (checked) => (hasKeyIndex = checked)),
+    cleanup() !== "compact" && limitFields(values, hasKeyIndex ? "No limit" : "Default; 0 for no limit"),
+    remoteFields(values, isTiered()),
+  ];
+  const run = async () => {
+    const { ms, size } = cleanup() === "compact" ? { ms: 0n, size: 0n } : parseLimits(values);
+    const { set } = configChanges(remoteConfigs(values, remoteValues(), isTiered()));
+    const { name } = await api.createTopic({
+      name: values.name.trim(),
+      partitions: Number(values.partitions),
+      replicas: Number(values.replicas) || undefined,
+      ...(isStore
+        ? { store: true }
+        : { durability: values.durability, cleanup: values.cleanup, key_index: hasKeyIndex || undefined }),
+      // An empty field takes the cluster's default, and 0 is no limit.
+      retention_ms: values.retention.trim() ? ms : undefined,
+      retention_bytes: values.retentionBytes.trim() ? size : undefined,
+      configs: Object.keys(set).length > 0 ? set : undefined,
+    });
+    toast(`Created the topic ${name}.`);
+    navigate(["topics", name]);
+  };
+  openDialog({ title: "Create a topic", body, submit: { label: "Create topic", run } });
+}
+
+/**
+ * The settings that the preset for a store chooses by itself.
+ * @param {{ durability: string, cleanup: string }} values
+ * @param {boolean} hasKeyIndex
+ * @param {(checked: boolean) => unknown} setKeyIndex
+ */
+function storageFields(values, hasKeyIndex, setKeyIndex) {
+  return [
     h(
       "div.fields",
       labelled(
@@ -63,31 +103,10 @@ export function openCreateTopic() {
     ),
     h(
       "label.option",
-      checkbox(hasKeyIndex, (checked) => (hasKeyIndex = checked)),
+      checkbox(hasKeyIndex, setKeyIndex),
       "Keep a key index, for reads by key and conditional writes. The topic can't grow.",
     ),
-    values.cleanup !== "compact" && limitFields(values, hasKeyIndex ? "No limit" : "Default; 0 for no limit"),
-    remoteFields(values, isTiered()),
   ];
-  const run = async () => {
-    const { ms, size } = values.cleanup === "compact" ? { ms: 0n, size: 0n } : parseLimits(values);
-    const { set } = configChanges(remoteConfigs(values, remoteValues(), isTiered()));
-    const { name } = await api.createTopic({
-      name: values.name.trim(),
-      partitions: Number(values.partitions),
-      replicas: Number(values.replicas) || undefined,
-      durability: values.durability,
-      cleanup: values.cleanup,
-      key_index: hasKeyIndex || undefined,
-      // An empty field takes the cluster's default, and 0 is no limit.
-      retention_ms: values.retention.trim() ? ms : undefined,
-      retention_bytes: values.retentionBytes.trim() ? size : undefined,
-      configs: Object.keys(set).length > 0 ? set : undefined,
-    });
-    toast(`Created the topic ${name}.`);
-    navigate(["topics", name]);
-  };
-  openDialog({ title: "Create a topic", body, submit: { label: "Create topic", run } });
 }
 
 /** @param {Topic} topic */
