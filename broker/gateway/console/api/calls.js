@@ -5,6 +5,7 @@ import { parse, stringify } from "../lib/json.js";
 import { lines, list, noResponse, open, Problem, request } from "./http.js";
 
 /**
+ * @import { Key } from "../lib/bytes.js"
  * @import { Query } from "../lib/route.js"
  * @import * as Api from "./types.js"
  */
@@ -65,18 +66,65 @@ export const publish = async (name, record) => {
   return (await request("POST", ["topics", name, "records"], options)).records[0];
 };
 
-/** In base64, because a browser removes `.` and `..` from a path. @type {(name: string, key: string) => string[]} */
-const keyPath = (name, key) => ["topics", name, "keys", toBase64(key)];
+/** In base64, because a browser removes `.` and `..` from a path. @type {(key: Key) => string} */
+export const encodedKey = (key) => toBase64(key) || "=";
 
-/** Newest first. @type {(name: string, key: string, query: Query, signal: AbortSignal) => Promise<Api.KeyHistory>} */
+/** @type {(name: string, key: Key) => string[]} */
+const keyPath = (name, key) => ["topics", name, "keys", encodedKey(key)];
+const BASE64 = { base64: "true" };
+
+/** One page. @type {(name: string, prefix: string, query: Query, signal: AbortSignal) => Promise<Api.KeyPage>} */
+export const keys = (name, prefix, query, signal) => {
+  const options = { query: { ...query, ...BASE64, prefix: encodedKey(prefix) }, signal, timeoutMs: 60_000 };
+  return request("GET", ["topics", name, "keys"], options);
+};
+
+/** Newest first. @type {(name: string, key: Key, query: Query, signal: AbortSignal) => Promise<Api.KeyHistory>} */
 export const keyHistory = (name, key, query, signal) => {
-  const options = { query: { ...query, base64: "true", newest_first: "true" }, signal };
+  const options = { query: { ...query, ...BASE64, newest_first: "true" }, signal };
   return request("GET", [...keyPath(name, key), "history"], options);
 };
 
-/** @type {(name: string, key: string, json: object, headers: Record<string, string>) => Promise<{ version: string }>} */
+/** @type {(name: string, key: Key, json: object, headers: Record<string, string>) => Promise<{ version: string }>} */
 export const putKey = (name, key, json, headers) =>
-  request("PUT", [...keyPath(name, key), "record"], { query: { base64: "true" }, json, headers });
+  request("PUT", [...keyPath(name, key), "record"], { query: BASE64, json, headers });
+
+/** @type {typeof putKey} */
+export const schedule = (name, key, json, headers) =>
+  request("POST", [...keyPath(name, key), "schedule"], { query: BASE64, json, headers });
+
+/** @type {(name: string, key: Key, headers: Record<string, string>) => Promise<unknown>} */
+export const deleteKey = (name, key, headers) => request("DELETE", keyPath(name, key), { query: BASE64, headers });
+
+/** @typedef {{ name: string, data?: any, size: number, id?: string }} ServerEvent */
+
+/**
+ * The events of a watch: `reset`, `ready`, and unnamed ones with a key's record. It never ends without an error.
+ * @param {string} name
+ * @param {string} prefix
+ * @param {AbortSignal} signal
+ * @param {string} [resumeFrom] The last id of an earlier watch.
+ * @returns {AsyncGenerator<ServerEvent>}
+ */
+export async function* watchKeys(name, prefix, signal, resumeFrom) {
+  const headers = { accept: "text/event-stream", ...(resumeFrom && { "last-event-id": resumeFrom }) };
+  const query = { ...BASE64, prefix: encodedKey(prefix) };
+  const response = await open("GET", ["topics", name, "watch"], { query, headers, signal });
+
+  /** @type {ServerEvent} */
+  let event = { name: "", size: 0 };
+  for await (const line of lines(response)) {
+    if (line.startsWith("event:")) event.name = line.slice("event:".length).trim();
+    if (line.startsWith("id:")) event.id = line.slice("id:".length).trim();
+    if (line.startsWith("data:")) event = { ...event, data: parse(line.slice("data:".length)), size: line.length };
+    if (line !== "") continue;
+
+    if (event.name === "problem") throw new Problem(event.data, "GET");
+    yield event;
+    event = { name: "", size: 0 };
+  }
+  throw noResponse("GET");
+}
 
 /**
  * Reads records as they arrive, each with the size of its JSON.

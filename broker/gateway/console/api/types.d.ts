@@ -220,9 +220,19 @@ export interface StoredRecord extends Position {
   headers: { name: string }[];
 }
 
-export interface KeyHistory {
-  items: { version: string; record: StoredRecord }[];
+export interface KeyItem {
+  version: string;
+  record: StoredRecord;
+  expires_at_ms?: Int;
+  lock?: { value: string; token: Int };
+}
+
+export interface KeyPage {
+  items: KeyItem[];
   next: string | null;
+}
+
+export interface KeyHistory extends KeyPage {
   current_version: string | null;
   log_start: Int;
   compacted: boolean;

@@ -3,6 +3,7 @@
 /**
  * Text if the bytes are UTF-8, otherwise the bytes.
  * @typedef {string | Uint8Array<ArrayBuffer> | null} Bytes
+ * @typedef {NonNullable<Bytes>} Key
  */
 
 /** Control characters, and those that are invisible or reorder the text around them. */
@@ -31,9 +32,14 @@ export function toArray(value) {
   return typeof value === "string" ? new TextEncoder().encode(value) : value;
 }
 
-/** @param {string} text */
-export function toBase64(text) {
-  return btoa(Array.from(toArray(text), (byte) => String.fromCharCode(byte)).join(""));
+/** @param {NonNullable<Bytes>} value */
+export function toBase64(value) {
+  return btoa(Array.from(toArray(value), (byte) => String.fromCharCode(byte)).join(""));
+}
+
+/** The key as the text of an input; empty if an input would lose or hide a part of it. @param {Key} key */
+export function typedKey(key) {
+  return typeof key === "string" && visible(key) === key ? key : "";
 }
 
 /** Replaces the characters that can't be seen by escapes. @param {string} text */

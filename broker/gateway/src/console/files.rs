@@ -56,6 +56,8 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "pages/policies/list.js",
     "pages/policies/policy.js",
     "pages/records/browser.js",
+    "pages/records/key-list.js",
+    "pages/records/key-watch.js",
     "pages/records/keys.js",
     "pages/records/publish.js",
     "pages/records/reading.js",

@@ -60,9 +60,9 @@ export function topicPage({ path: [, name], query }, signal) {
     openPublish(
       topic,
       fullQuota,
-      () => {
+      (written) => {
         browser?.refresh();
-        keys?.refresh();
+        keys?.refresh(written);
       },
       tab === "keys" ? keys?.shown() : undefined,
     );
@@ -87,7 +87,7 @@ export function topicPage({ path: [, name], query }, signal) {
         ),
     ),
     tab === "records" && (browser ??= createBrowser(topic, query, signal)).view(topic, traffic()),
-    tab === "keys" && (keys ??= createKeys(name, query, signal)).view(),
+    tab === "keys" && (keys ??= createKeys(name, query, signal)).view(topic),
     tab === "partitions" && (partitions ??= createPartitions(name, signal))(),
     tab === "clients" && clients(),
     tab === "configs" && (configs ??= createConfigs(name, signal))(),
