@@ -76,7 +76,7 @@ export function createKeyList(topic, query, signal, lookUp) {
           h(
             "div.spread.reading",
             status(isLive ? "good" : "neutral", isLive ? "Live." : isRunning ? "Reconnecting…" : "Stopped."),
-            muted(`${plural(items.length, "key")}, and ${count(changes)} changed so far.`),
+            muted(`${plural(items.length, "key")}, and ${plural(changes, "change")} so far.`),
           ),
           items.length > 0 && table(items),
         ]
