@@ -16,6 +16,7 @@ use crate::{
     caller::Session,
     compression::ENCODERS_MAX,
     groups::{Members, OpenQueue},
+    keys,
     publish::Publisher,
     read::{self, ReadTopic},
     response_budget::ResponseBudget,
@@ -87,6 +88,8 @@ pub(crate) struct Shared {
     pub(crate) requests: Arc<Semaphore>,
     /// One permit for each read of stored records that is in flight.
     pub(crate) reads: Arc<Semaphore>,
+    /// One permit for each watch that is loading its keys' current values.
+    pub(crate) key_loads: Semaphore,
     /// One permit for each response that is being compressed.
     pub(crate) encoders: Arc<Semaphore>,
 }
@@ -107,6 +110,7 @@ impl Gateway {
             pulled_batches: FetchBudget::new(fetched_bytes),
             requests: Arc::new(Semaphore::new(options.requests_max)),
             reads: Arc::new(Semaphore::new(read::PASSES_MAX)),
+            key_loads: Semaphore::new(keys::LOADS_MAX),
             encoders: Arc::new(Semaphore::new(ENCODERS_MAX)),
             backend,
             options,

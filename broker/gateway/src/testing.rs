@@ -85,9 +85,13 @@ impl Reply {
 
 impl Api {
     pub(crate) async fn start() -> Self {
+        Self::start_with(Options::default()).await
+    }
+
+    pub(crate) async fn start_with(options: Options) -> Self {
         let broker = TestBroker::start();
         let client = broker.client().await;
-        let api = Self { router: crate::router(Anyone(client.clone()), Options::default()), client, broker };
+        let api = Self { router: crate::router(Anyone(client.clone()), options), client, broker };
         api.create_topic().await;
         api
     }
@@ -97,13 +101,18 @@ impl Api {
         self.client.ensure_topic("t", options).await.unwrap();
     }
 
-    pub(crate) async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
+    /// Returns the response without waiting for its body.
+    pub(crate) async fn open(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
         let mut request = Request::builder().method(method).uri(path);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let request = request.body(Body::from(body.to_owned())).unwrap();
-        let (head, body) = self.router.clone().call(request).await.unwrap().into_parts();
+        self.router.clone().call(request).await.unwrap()
+    }
+
+    pub(crate) async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
+        let (head, body) = self.open(method, path, headers, body).await.into_parts();
         Reply { status: head.status.as_u16(), headers: head.headers, body: to_bytes(body, usize::MAX).await.unwrap() }
     }
 

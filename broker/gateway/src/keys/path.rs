@@ -1,7 +1,8 @@
-//! The topic and the key in a request's address. A key is any bytes, while axum's `Path` takes only text.
+//! The topic, and the key or the prefix, in a request's address. A key is any bytes, while axum's `Path` and `Query`
+//! take only text.
 
 use axum::{extract::FromRequestParts, http::request::Parts};
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{DecodeError, Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
@@ -44,8 +45,45 @@ impl<S: Sync> FromRequestParts<S> for KeyPath {
 
         let is_ambiguous = key == "record";
         let key: Vec<u8> = percent_decode_str(key).collect();
-        let key = if encoding.base64 == Some(true) { from_base64(&key)? } else { key };
+        let key = if encoding.base64 == Some(true) { decoded("the key in the path", &key)? } else { key };
         Ok(Self { topic: percent_decode_str(topic).decode_utf8_lossy().into_owned(), key: key.into(), is_ambiguous })
+    }
+}
+
+/// The bytes with which the keys of a list or a watch start.
+pub(super) struct Prefix(pub(super) Bytes);
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct PrefixQuery {
+    /// The start of the keys, percent-encoded. Leave it empty for all keys.
+    #[param(required = true, nullable = false)]
+    prefix: Option<String>,
+    /// The prefix is in base64, of either alphabet.
+    base64: Option<bool>,
+}
+
+impl<S: Sync> FromRequestParts<S> for Prefix {
+    type Rejection = Problem;
+
+    async fn from_request_parts(head: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let Query(query) = Query::<PrefixQuery>::from_request_parts(head, state).await?;
+        // Without this demand, a client that removes the key `.` from a path would take a list for that key's value.
+        if query.prefix.is_none() {
+            return Err(Problem::invalid(
+                "add ?prefix=TEXT, or ?prefix= for all keys; the keys `.` and `..` need base64=true in a path",
+            ));
+        }
+
+        // The parsed query has lost the bytes that are no text.
+        let pairs = head.uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
+        let mut prefixes = pairs.filter(|(name, _)| percent_decode_str(name).eq(*b"prefix"));
+        let text = prefixes.next().map_or("", |(_, text)| text);
+        if query.base64 == Some(true) {
+            return Ok(Self(decoded("the prefix", &Vec::from_iter(percent_decode_str(text)))?.into()));
+        }
+        let with_spaces = text.replace('+', " ");
+        Ok(Self(Vec::from_iter(percent_decode_str(&with_spaces)).into()))
     }
 }
 
@@ -60,13 +98,17 @@ fn segments(path: &str) -> Option<(&str, &str)> {
     Some((topic, rest.strip_prefix("keys/")?.split('/').next()?))
 }
 
-fn from_base64(text: &[u8]) -> Result<Vec<u8>, Problem> {
+fn decoded(what: &str, text: &[u8]) -> Result<Vec<u8>, Problem> {
+    from_base64(text).map_err(|error| Problem::invalid(format_args!("{what} is not base64: {error}")))
+}
+
+/// Takes either alphabet, with or without padding.
+pub(super) fn from_base64(text: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let padding = text.iter().rev().take_while(|&&byte| byte == b'=').count();
     let url_safe = text[..text.len() - padding].iter().map(|&byte| match byte {
         b'+' => b'-',
         b'/' => b'_',
         other => other,
     });
-    let decoded = URL_SAFE_NO_PAD.decode(Vec::from_iter(url_safe));
-    decoded.map_err(|error| Problem::invalid(format_args!("the key in the path is not base64: {error}")))
+    URL_SAFE_NO_PAD.decode(Vec::from_iter(url_safe))
 }

@@ -15,12 +15,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
+    documents::{VersionedRecord, payload_bytes},
     entity_tag,
     path::{KeyEncoding, KeyPath, KeySegments},
     preconditions::{PreconditionHeaders, Preconditions},
 };
 use crate::{
-    caller::Caller, events, extract::Query, json::RecordJson, paging::Paging, problem::Problem,
+    caller::Caller, events, extract::Query, paging::Paging, problem::Problem, publish::input::KEY_EXPIRES_AT,
     response_budget::SMALL_BYTES, state::Gateway,
 };
 
@@ -32,19 +33,6 @@ const ISOLATION: [(HeaderName, &str); 2] = [
 
 /// A proxy that compresses a response makes its tag weak, and so useless for `If-Match`.
 const UNCHANGED: [(HeaderName, &str); 1] = [(CACHE_CONTROL, "no-store, no-transform")];
-
-/// A record, and the version that it gave its key. After a tombstone the key is absent, and no version matches.
-#[derive(Serialize, ToSchema)]
-struct VersionedRecord {
-    version: String,
-    record: RecordJson,
-}
-
-impl VersionedRecord {
-    fn of(record: &KeyRecord) -> Self {
-        Self { version: record.version().to_string(), record: RecordJson::of(record) }
-    }
-}
 
 /// A part of a key's history.
 #[derive(Serialize, ToSchema)]
@@ -76,6 +64,7 @@ pub(super) struct HistoryOrder {
 ///
 /// The response reflects every publish that was acknowledged before the request. Its type is `application/json` or
 /// `text/plain` if the record's `content-type` says so. An absent key has the status 404 and the code `NOT_FOUND`.
+/// If the key expires, `Busbar-Key-Expires-At` has the time in milliseconds since the Unix epoch.
 #[utoipa::path(
     get,
     path = "/v1/topics/{topic}/keys/{key}",
@@ -147,7 +136,8 @@ async fn get(
         gateway.documents.require_room()?;
     }
     let response = if is_known { StatusCode::NOT_MODIFIED.into_response() } else { represent(&record)? };
-    Ok((entity_tag(record.version()), UNCHANGED, response).into_response())
+    let expiry = record.key_expires_at_ms().map(|time_ms| [(KEY_EXPIRES_AT, time_ms.to_string())]);
+    Ok((entity_tag(record.version()), UNCHANGED, expiry, response).into_response())
 }
 
 /// A type under which no browser runs or renders a value. A publisher chooses the stated type, and the console shares
@@ -197,7 +187,7 @@ pub(super) async fn get_key_history(
         let detail = "after is from a topic that was deleted, restored or recovered since: start again without it";
         return Err(Problem::new(Reason::OffsetOutOfRange, detail));
     }
-    if page.records.iter().map(|record| internal::payload_bytes(record)).sum::<usize>() > SMALL_BYTES {
+    if payload_bytes(&page.records) > SMALL_BYTES {
         gateway.documents.require_room()?;
     }
 

@@ -1,4 +1,5 @@
-//! Writes a key: `PUT` publishes a record and `DELETE` a tombstone, if the request's preconditions hold.
+//! Writes a key, if the request's preconditions hold: `PUT` and `schedule` publish a record, and `DELETE` and `cancel` a
+//! tombstone.
 //!
 //! A broker checks for one exact version, or for absence. Any other precondition is evaluated here, on the version
 //! that a broker has reported, and the record is then published on the condition that the key still has that version.
@@ -9,7 +10,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use busbar_client::{
-    Condition, KeyError, Keys, Reason, Record, Version,
+    Condition, KeyError, Keys, Reason, Record, ScheduleTime, Version,
     internal::{self, Idempotency},
 };
 use busbar_views::{keys::mismatch_text, record::NewRecord};
@@ -28,7 +29,7 @@ use crate::{
     problem::Problem,
     publish::{
         self,
-        input::{self, Input, RecordHeaders},
+        input::{self, DELIVER_AT, EXPIRES_AT, Input, RecordHeaders},
     },
     state::Gateway,
 };
@@ -40,6 +41,41 @@ const PLACEHOLDER: Version = Version::new(0, 0);
 
 /// Makes the record of a request from its headers and body.
 type Parse = fn(&HeaderMap, Bytes) -> Result<Record, Problem>;
+
+const TOMBSTONE: Parse = |_, _| Ok(Record { tombstone: true, ..Record::default() });
+
+/// What a request means by its record.
+#[derive(Clone, Copy)]
+enum Call {
+    Put,
+    Delete,
+    Schedule,
+    Cancel,
+}
+
+impl Call {
+    /// Returns the record to publish, unless it would not do what the call says. `due_ms` is the request's time.
+    async fn checked(self, keys: &Keys, key: &Bytes, mut record: Record, due_ms: Option<i64>) -> Result<Record, Problem> {
+        match self {
+            Self::Put if record.headers.iter().any(|(name, _)| name == EXPIRES_AT) => Err(Problem::invalid(
+                "Busbar-Expires-At ends a record's deliveries, and its key would stay: to expire the key, send \
+                 Busbar-Key-Expires-After or Busbar-Key-Expires-At",
+            )),
+            Self::Put => Ok(keys.put(key, record).checked_record().await?),
+            Self::Delete if record.key_expires_at.is_some() => {
+                Err(Problem::invalid("DELETE removes the key at once, so it takes no expiry"))
+            }
+            Self::Delete => Ok(record),
+            Self::Schedule => {
+                let due_ms = due_ms.ok_or_else(|| Problem::invalid("a timer needs the header Busbar-Deliver-At"))?;
+                // The request's time replaces that of a record which was read and is now sent back.
+                record.headers.retain(|(name, _)| name != DELIVER_AT);
+                Ok(keys.schedule(key, record, ScheduleTime::AtMs(due_ms)).checked_record().await?)
+            }
+            Self::Cancel => Ok(Record { headers: record.headers, ..keys.cancel(key).checked_record().await? }),
+        }
+    }
+}
 
 /// A key's new version.
 #[derive(Serialize, ToSchema)]
@@ -61,8 +97,9 @@ struct IdempotencyHeader {
 ///
 /// In a generated client, use `put_key`.
 ///
-/// The body is one value, whatever its type. The limits and the other headers are those of `publish`. A condition needs
-/// the right to read the topic, too.
+/// The body is one value, whatever its type. The limits and the other headers are those of `publish`, but
+/// `Busbar-Expires-At` is refused: a key expires by `Busbar-Key-Expires-After`. A condition needs the right to read the
+/// topic, too.
 #[utoipa::path(
     put,
     path = "/v1/topics/{topic}/keys/{key}",
@@ -81,7 +118,7 @@ pub(super) async fn put_value(
     request: Request,
 ) -> Result<Response, Problem> {
     let parse: Parse = if path.is_ambiguous { value_unless_record } else { input::one_value };
-    write(caller, gateway, path, request, parse).await
+    write(caller, gateway, path, request, (Call::Put, parse)).await
 }
 
 /// Refuses a body that `put_key` would take, because the request may be meant for that: see `confirmation`.
@@ -97,7 +134,7 @@ fn value_unless_record(headers: &HeaderMap, body: Bytes) -> Result<Record, Probl
 
 /// Publish a key's next record, in JSON
 ///
-/// The limits are those of `publish`. A condition needs the right to read the topic, too.
+/// The limits and the headers are those of `put_value`. A condition needs the right to read the topic, too.
 #[utoipa::path(
     put,
     path = "/v1/topics/{topic}/keys/{key}/record",
@@ -115,14 +152,58 @@ pub(super) async fn put_key(
     path: KeyPath,
     request: Request,
 ) -> Result<Response, Problem> {
-    write(caller, gateway, path, request, |headers, body| {
-        let record = input::one_record(headers, &body)?;
-        if record.tombstone {
-            return Err(Problem::invalid("the value is null: to make the key absent, send DELETE"));
-        }
-        Ok(record)
-    })
-    .await
+    write(caller, gateway, path, request, (Call::Put, record_with_value)).await
+}
+
+fn record_with_value(headers: &HeaderMap, body: Bytes) -> Result<Record, Problem> {
+    let record = input::one_record(headers, &body)?;
+    if record.tombstone {
+        return Err(Problem::invalid("the value is null: to make the key absent, send DELETE"));
+    }
+    Ok(record)
+}
+
+/// Set or replace a key's timer
+///
+/// Groups and queues deliver the record at the time of `Busbar-Deliver-At`, which is required, unless the key is
+/// written again before. The status is 409 unless the topic is compacted and has a key index.
+#[utoipa::path(
+    post,
+    path = "/v1/topics/{topic}/keys/{key}/schedule",
+    tag = "keys",
+    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader, RecordHeaders),
+    request_body = NewRecord,
+    responses(
+        (status = OK, description = "The timer is stored.", body = KeyVersion),
+        (status = CREATED, description = "The same, with `If-None-Match: *`.", body = KeyVersion),
+    )
+)]
+pub(super) async fn schedule(
+    caller: Caller,
+    State(gateway): State<Gateway>,
+    path: KeyPath,
+    request: Request,
+) -> Result<Response, Problem> {
+    write(caller, gateway, path, request, (Call::Schedule, record_with_value)).await
+}
+
+/// Cancel a key's timer, with a tombstone
+///
+/// The status is 409 unless the topic is compacted and has a key index.
+#[utoipa::path(
+    post,
+    path = "/v1/topics/{topic}/keys/{key}/cancel",
+    tag = "keys",
+    params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader),
+    responses((status = NO_CONTENT, description = "The tombstone is stored."))
+)]
+pub(super) async fn cancel(
+    caller: Caller,
+    State(gateway): State<Gateway>,
+    path: KeyPath,
+    request: Request,
+) -> Result<Response, Problem> {
+    write(caller, gateway, path, request, (Call::Cancel, TOMBSTONE)).await
 }
 
 /// Make a key absent, with a tombstone
@@ -141,7 +222,7 @@ pub(super) async fn delete_key(
     path: KeyPath,
     request: Request,
 ) -> Result<Response, Problem> {
-    write(caller, gateway, path, request, |_, _| Ok(Record { tombstone: true, ..Record::default() })).await
+    write(caller, gateway, path, request, (Call::Delete, TOMBSTONE)).await
 }
 
 async fn write(
@@ -149,11 +230,12 @@ async fn write(
     gateway: Gateway,
     KeyPath { topic, key, .. }: KeyPath,
     request: Request,
-    parse: Parse,
+    (call, parse): (Call, Parse),
 ) -> Result<Response, Problem> {
     let (Parts { headers, .. }, body) = request.into_parts();
     let preconditions = Preconditions::parse(&headers)?;
     let idempotency_key = input::idempotency_key(&headers)?;
+    let due_ms = input::time(&headers, DELIVER_AT)?;
 
     let keys = caller.client().keys(&topic);
     let limit = publish::admit(&caller, &gateway, &(caller.key(), topic)).await?.body_bytes_max();
@@ -164,6 +246,7 @@ async fn write(
         if *record.key.get_or_insert_with(|| key.clone()) != key {
             return Err(Problem::invalid("the record's key differs from the key in the path"));
         }
+        *record = call.checked(&keys, &key, std::mem::take(record), due_ms).await?;
     }
 
     let is_tombstone = input.records.iter().any(|record| record.tombstone);

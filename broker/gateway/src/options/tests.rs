@@ -156,19 +156,20 @@ async fn a_time_in_the_wrong_unit_or_form_is_refused_wherever_it_is_written() {
         assert!(reply.detail().contains("milliseconds"), "{path} {headers:?} {body}: {reply:?}");
     };
 
-    for name in ["busbar-deliver-at", "busbar-expires-at"] {
+    // A `PUT` refuses the expiry of a record in any unit, and takes that of a key.
+    for (name, of_key) in [("busbar-deliver-at", "busbar-deliver-at"), ("busbar-expires-at", "busbar-key-expires-at")] {
         for time in ["1900000000", "1900000000.5", "3600", "24h", "1900000000000000", "2040-01-01T00:00:00Z"] {
             // Only the request's own header takes RFC 3339.
             if !time.ends_with('Z') {
                 refuses("POST", "records", &[("busbar-key", "k"), (name, time)], "a").await;
-                refuses("PUT", "keys/k", &[(name, time)], "a").await;
+                refuses("PUT", "keys/k", &[(of_key, time)], "a").await;
             }
             let prefixed = format!("{HEADER_PREFIX}{name}");
             refuses("POST", "records", &[("busbar-key", "k"), ("idempotency-key", "1"), (&prefixed, time)], "a").await;
 
             let record = serde_json::json!({"key": "k", "value": "a", "headers": [{"name": name, "value": time}]});
             refuses("POST", "batch", &[], &format!(r#"[{{"key":"k","value":"first"}},{record}]"#)).await;
-            refuses("PUT", "keys/k/record", &[], &record.to_string()).await;
+            refuses("PUT", "keys/k/record", &[], &record.to_string().replace(name, of_key)).await;
         }
     }
     assert_eq!(api.get("/v1/topics/t/keys/k").await.status, 404);

@@ -2,11 +2,12 @@
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use busbar_client::Record;
+use busbar_client::{Record, ScheduleTime};
 use busbar_proto::time;
 use busbar_views::{
     bounded::Items,
     json::without_mark,
+    keys,
     record::{HEADERS_MAX, NewRecord, RECORD_KEYS},
 };
 use bytes::Bytes;
@@ -36,7 +37,11 @@ const SPEC_VERSION: &str = "ce-specversion";
 pub(crate) const HEADER_PREFIX: &str = "busbar-header-";
 /// Request headers that become record headers of the same name.
 const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
-const TIME_HEADERS: [&str; 2] = ["busbar-deliver-at", "busbar-expires-at"];
+pub(crate) const DELIVER_AT: &str = "busbar-deliver-at";
+pub(crate) const EXPIRES_AT: &str = "busbar-expires-at";
+const TIME_HEADERS: [&str; 2] = [DELIVER_AT, EXPIRES_AT];
+pub(crate) const KEY_EXPIRES_AT: &str = "busbar-key-expires-at";
+const KEY_EXPIRES_AFTER: &str = "busbar-key-expires-after";
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header, rename_all = "kebab-case")]
@@ -58,6 +63,13 @@ pub(crate) struct RecordHeaders {
     /// The time from which they do not.
     #[param(nullable = false)]
     busbar_expires_at: Option<String>,
+    /// Deletes the key after this long, such as `30s` or `7d`, unless it is written again. The topic must be compacted
+    /// and have a key index. It replaces an expiry among the record's own headers.
+    #[param(nullable = false)]
+    busbar_key_expires_after: Option<String>,
+    /// The same, at a time in RFC 3339 or in milliseconds since the Unix epoch.
+    #[param(nullable = false)]
+    busbar_key_expires_at: Option<String>,
 }
 
 pub(crate) struct Input {
@@ -251,6 +263,7 @@ fn apply_headers(headers: &HeaderMap, records: &mut [Record], reservation: &mut 
         }
     };
     let partition = number::<u32>(headers, "busbar-partition")?;
+    let key_expiry = key_expiry(headers)?;
 
     let shared = record_headers(headers)?;
 
@@ -268,6 +281,11 @@ fn apply_headers(headers: &HeaderMap, records: &mut [Record], reservation: &mut 
             record.key.clone_from(&key);
         }
         record.partition = record.partition.or(partition);
+        // A record that was read and is sent back to renew its key has the old expiry, so the request's must win.
+        if key_expiry.is_some() {
+            record.headers.retain(|(name, _)| name != KEY_EXPIRES_AT);
+            record.key_expires_at = key_expiry;
+        }
 
         // A request may repeat a header, so only the headers that the record came with override the request's.
         let mut missing = Vec::new();
@@ -288,7 +306,7 @@ fn record_headers(headers: &HeaderMap) -> Result<Vec<(&str, Bytes)>, Problem> {
     for (name, value) in headers {
         let name = name.as_str();
         if TIME_HEADERS.contains(&name) {
-            converted.push((name, time_header(name, value)?));
+            converted.push((name, Bytes::from(time_header(name, value)?.to_string())));
         } else if TRACE_HEADERS.contains(&name) {
             converted.push((name, Bytes::copy_from_slice(value.as_bytes())));
         } else if let Some(unprefixed) = name.strip_prefix(HEADER_PREFIX) {
@@ -296,6 +314,23 @@ fn record_headers(headers: &HeaderMap) -> Result<Vec<(&str, Bytes)>, Problem> {
         }
     }
     Ok(converted)
+}
+
+fn key_expiry(headers: &HeaderMap) -> Result<Option<ScheduleTime>, Problem> {
+    let at = time(headers, KEY_EXPIRES_AT)?.map(ScheduleTime::AtMs);
+    let Some(after) = headers.get(KEY_EXPIRES_AFTER) else { return Ok(at) };
+    if at.is_some() {
+        return Err(Problem::invalid("send Busbar-Key-Expires-After or Busbar-Key-Expires-At, not both"));
+    }
+
+    let lifetime = keys::lifetime(after.to_str().unwrap_or_default());
+    let lifetime = lifetime.map_err(|rule| Problem::invalid(format_args!("the header {KEY_EXPIRES_AFTER}: {rule}")))?;
+    Ok(Some(ScheduleTime::In(lifetime)))
+}
+
+/// The time in the header `name`, in Unix milliseconds.
+pub(crate) fn time(headers: &HeaderMap, name: &str) -> Result<Option<i64>, Problem> {
+    headers.get(name).map(|value| time_header(name, value)).transpose()
 }
 
 pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, Problem> {
@@ -323,11 +358,11 @@ fn unsigned_number<T: TryFrom<i128>>(text: &str) -> Option<T> {
 }
 
 /// Converts a request's time header to Unix milliseconds, the only form that groups and queues read.
-fn time_header(name: &str, value: &HeaderValue) -> Result<Bytes, Problem> {
+fn time_header(name: &str, value: &HeaderValue) -> Result<i64, Problem> {
     let text = value.to_str().unwrap_or_default();
     let time_ms = unsigned_number(text).or_else(|| busbar_views::time::parse_ms(text));
 
-    time_ms.map(|time_ms| Bytes::from(time_ms.to_string())).ok_or_else(|| {
+    time_ms.ok_or_else(|| {
         Problem::invalid(format_args!("the header {name} must be a number of Unix milliseconds, or an RFC 3339 time"))
     })
 }

@@ -37,13 +37,15 @@ use futures::{Stream, StreamExt as _, stream};
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use self::{
-    output::{Framing, Output, RecordPage},
+    output::{Output, RecordPage},
     params::{PageQuery, ReadQuery},
     plan::{Source, Wanted},
     reader::Reader,
 };
 pub(crate) use self::{
+    output::Framing,
     params::{Format, Point},
+    reader::ROOM_TIMEOUT,
     reconnect::Reconnect,
     topic::ReadTopic,
 };
@@ -179,12 +181,7 @@ async fn respond(
         reader.run(first_pass).await
     });
 
-    // The second header keeps nginx from holding records back.
-    let headers = [
-        (CONTENT_TYPE, framing.media_type()),
-        (HeaderName::from_static("x-accel-buffering"), "no"),
-        (VARY, "accept, accept-encoding"),
-    ];
+    let headers = stream_headers(framing);
     let mut body = Box::pin(body(written, reader, framing).peekable());
     if !is_stream {
         let _first = tokio::time::timeout(FIRST_CHUNK_WAIT, body.as_mut().peek()).await;
@@ -195,9 +192,18 @@ async fn respond(
     Ok((headers, skipped, [(CONTENT_ENCODING, coding.name())], Body::from_stream(body)).into_response())
 }
 
+/// The second header keeps nginx from holding records back.
+pub(crate) fn stream_headers(framing: Framing) -> [(HeaderName, &'static str); 3] {
+    [
+        (CONTENT_TYPE, framing.media_type()),
+        (HeaderName::from_static("x-accel-buffering"), "no"),
+        (VARY, "accept, accept-encoding"),
+    ]
+}
+
 /// The response body: the reader's chunks, with keep-alives between records. If the read fails, the body ends in an
 /// error that breaks the connection. Server-Sent Events report the failure in an event instead.
-fn body(
+pub(crate) fn body(
     written: mpsc::Receiver<Bytes>,
     reader: JoinHandle<bool>,
     framing: Framing,

@@ -32,7 +32,7 @@ const ID_ON_EACH_EVENT_PARTITIONS_MAX: usize = 64;
 const PAGE_BYTES: usize = 4 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(crate) enum Framing {
     Lines,
     ServerSentEvents,
     /// A JSON array of CloudEvents.
@@ -60,7 +60,7 @@ pub(super) struct RecordPage {
 
 impl Framing {
     /// The first type in `Accept` that is known; JSON lines if there is none.
-    pub(super) fn accepted(headers: &HeaderMap) -> Self {
+    pub(crate) fn accepted(headers: &HeaderMap) -> Self {
         let types =
             headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).flat_map(|list| list.split(','));
         let known = |text: &str| {

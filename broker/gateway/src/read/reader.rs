@@ -36,7 +36,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// How often a stream's event id follows records that its filter has dropped.
 const POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than the time for which a client may read nothing, and so keep its share of the budget.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(40);
+pub(crate) const ROOM_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a read of stored records may make no progress.
 const STALL_TIMEOUT: Duration = LEADER_TIMEOUT.saturating_mul(3);
 /// What one byte can become in JSON.

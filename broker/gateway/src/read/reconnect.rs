@@ -21,8 +21,8 @@ pub(crate) struct Reconnect {
 
 impl Reconnect {
     pub(crate) fn of(request: &Request) -> Option<Self> {
-        let topic = request.uri().path().strip_prefix("/v1/topics/").and_then(|rest| rest.strip_suffix("/records"));
-        let is_read = request.method() == Method::GET && topic.is_some();
+        let rest = request.uri().path().strip_prefix("/v1/topics/").unwrap_or_default();
+        let is_read = request.method() == Method::GET && (rest.ends_with("/records") || rest.ends_with("/watch"));
         (is_read && Framing::accepted(request.headers()) == Framing::ServerSentEvents)
             .then(|| Self { last_event_id: request.headers().get("last-event-id").cloned() })
     }

@@ -124,6 +124,47 @@ async fn a_condition_tells_a_version_only_to_a_reader() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl"]
+async fn timers_and_watches_need_their_rights_and_a_revocation_ends_a_watch() -> anyhow::Result<()> {
+    const STORE: &str = "/v1/topics/store";
+    let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
+    let (admin, _) = prepare(&cluster, 1).await?;
+    admin.admin().create_topic("store", TopicOptions { replicas: 1, ..TopicOptions::store() }).await?;
+    let caller = async |name: &str, right: Permission| {
+        let token = create_user(&admin, name, &[right]).await?;
+        Curl::new(cluster.node(1)?, &cluster.certificates()?.token(&token))
+    };
+    let writer = caller("writer", Permission::Publish("store".into())).await?;
+    let reader = caller("reader", Permission::Subscribe("store".into())).await?;
+
+    let timer = ["Busbar-Deliver-At: 2100-01-01T00:00Z", "Content-Type: application/json"];
+    for (call, headers, body) in [("schedule", &timer[..], r#"{"value":"v"}"#), ("cancel", &[], "")] {
+        let path = format!("{STORE}/keys/k/{call}");
+        reader.post(&path, headers, body).await?.problem(403, "PERMISSION_DENIED")?;
+        writer.post(&path, headers, body).await?.lines()?;
+    }
+
+    let mut watches = Vec::new();
+    for (path, first_events) in
+        [("watch?prefix=", &["reset", "ready"][..]), ("keys/k/watch", &["reset", "ready"]), ("keys/k/holder/watch", &[""])]
+    {
+        let path = format!("{STORE}/{path}");
+        writer.get(&path, &[]).await?.problem(403, "PERMISSION_DENIED")?;
+        let mut watch = reader.events(&path, &[])?;
+        for name in first_events {
+            assert_eq!(watch.next().await?.name, *name, "{path}");
+        }
+        watches.push(watch);
+    }
+
+    admin.admin().acls().deny("reader", [Permission::Subscribe("store".into())]).await?;
+    for mut watch in watches {
+        assert_eq!(watch.next().await?.data["code"], "PERMISSION_DENIED");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn a_grpc_client_cannot_use_up_the_producer_id_of_an_idempotency_key() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let (admin, nodes) = prepare(&cluster, 1).await?;

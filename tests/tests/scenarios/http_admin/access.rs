@@ -48,6 +48,8 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("get_key", "subscribe accounts", "GET /v1/topics/accounts/keys/k/record"),
     ("delete_key", "publish accounts", "DELETE /v1/topics/accounts/keys/k"),
     ("get_key_history", "subscribe accounts", "GET /v1/topics/accounts/keys/k/history"),
+    ("list_keys", "subscribe accounts", "GET /v1/topics/accounts/keys?prefix="),
+    ("get_holder", "subscribe accounts", "GET /v1/topics/accounts/keys/k/holder"),
     ("explain_record", "subscribe orders", "GET /v1/topics/orders/partitions/0/records/0/why"),
     ("read_dead_letters", "subscribe orders", "GET /v1/dead-letters/orders.dlq"),
     ("discard_dead_letters", "subscribe orders, publish orders", "POST /v1/dead-letters/orders.dlq/discard"),
@@ -97,6 +99,9 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("remove_rule", "admin", "DELETE /v1/acls/ID"),
 ];
 
+/// The operations that need a header or never end. The scenarios in `http::access` check their rights.
+const ELSEWHERE: &[&str] = &["schedule", "cancel", "watch_keys", "watch_key", "watch_holder"];
+
 /// The tags of the operations that these scenarios cover.
 const TAGS: &[&str] = &["topics", "keys", "dead letters", "policies", "users", "ACLs", "cluster", "transactions"];
 
@@ -131,7 +136,8 @@ async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
     let paths = document["paths"].as_object().context("no paths")?.values().filter_map(Value::as_object);
     let operations = paths.flat_map(|path| path.values()).filter(|it| TAGS.iter().any(|tag| it["tags"][0] == *tag));
     let documented: BTreeSet<_> = operations.filter_map(|operation| operation["operationId"].as_str()).collect();
-    let missing: Vec<_> = documented.iter().filter(|id| ROWS.iter().all(|row| row.0 != **id)).collect();
+    let is_covered = |id: &str| ELSEWHERE.contains(&id) || ROWS.iter().any(|row| row.0 == id);
+    let missing: Vec<_> = documented.iter().filter(|id| !is_covered(id)).collect();
     assert!(missing.is_empty(), "operations without a row: {missing:?}");
     assert!(documented.len() >= 30, "operations without a row: {missing:?}");
 
