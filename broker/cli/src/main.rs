@@ -118,9 +118,9 @@ enum Command {
     Pub(publish::Args),
     /// Print the records of one or more topics
     Sub(Box<subscribe::Args>),
-    /// Print a key's last record or its history, from a topic with a key index
+    /// Read, write, list and watch the keys of a topic with a key index
     ///
-    /// `busbar pub TOPIC --key KEY VALUE` sets a key, and `busbar pub TOPIC --key KEY --tombstone` deletes it.
+    /// `busbar topic create TOPIC --store` creates a topic for a key-value store, for locks and for timers.
     Key(Box<key::Args>),
     /// Post a topic's records to an HTTP service, with retries, a breaker and dead letters
     ///

@@ -1,4 +1,5 @@
-//! Keys from the command: conditional publishes, reads by key, their exit codes, and `sub --key` with the index.
+//! Keys from the command: conditional publishes, reads by key, their exit codes, `sub --key` with the index, and the
+//! calls of a store.
 
 use anyhow::ensure;
 use busbar_tests::{
@@ -36,7 +37,8 @@ async fn the_command_reads_and_writes_keys_by_their_versions() -> anyhow::Result
     let busbar = Busbar::new(cluster.servers());
     stdout(&busbar, "topic create accounts --replicas 1 --partitions 3 --key-index").await?;
 
-    let (version, ()) = tokio::try_join!(conditions_decide(&busbar), the_index_changes_no_search(&busbar))?;
+    let (version, (), ()) =
+        tokio::try_join!(conditions_decide(&busbar), the_index_changes_no_search(&busbar), a_store_works(&busbar))?;
     let (status, body) =
         http::get(cluster.node(1)?.http_address()?, "/v1/topics/accounts/keys/eu%2Fann/record").await?;
     assert_eq!((status, &serde_json::from_str::<Value>(&body)?["version"]), (200, &json!(version)), "{body}");
@@ -73,6 +75,42 @@ async fn conditions_decide(busbar: &Busbar) -> anyhow::Result<String> {
         busbar.run_with_input(&["pub", "accounts", "--input", "json", "--if-absent"], line.as_bytes()).await?;
     assert_eq!(stdout(busbar, "key get accounts eu/ann --decode rev").await?, "02\n");
     Ok(restored.success()?.stdout.trim().to_owned())
+}
+
+async fn a_store_works(busbar: &Busbar) -> anyhow::Result<()> {
+    stdout(busbar, "topic create config --replicas 1 --partitions 2 --store").await?;
+    let first = stdout(busbar, "key put config eu/rate -5 --if-absent --expires-at 2100-01-01T00:00Z").await?;
+    assert_eq!(run(busbar, "key put config eu/rate lost --if-absent").await?.code, Some(4));
+    busbar.run_with_input(&["key", "put", "config", "..", "-f", "-"], b"two\nlines").await?.success()?;
+    assert_eq!(stdout(busbar, "key list config").await?, "..\ttwo\nlines\neu/rate\t-5\n");
+    let expiry = stdout(busbar, "key list config eu/ --format {expires}").await?;
+    ensure!(expiry.starts_with("2100-01-01T00:00"), "{expiry}");
+
+    // With a template, the mark after the current values goes to stderr.
+    let mut watch = busbar.start(&["key", "watch", "config", "eu/", "-n", "3", "--format", "{key}={value}"])?;
+    watch.wait_for_stderr("ready").await?;
+    stdout(busbar, &format!("key delete config eu/rate --if-version {}", first.trim())).await?;
+    stdout(busbar, "key schedule config eu/rate remind --deliver-after 1h").await?;
+    assert_eq!(watch.wait().await?.success()?.stdout, "eu/rate=-5\neu/rate=\neu/rate=remind\n");
+    stdout(busbar, "key cancel config eu/rate").await?;
+    assert_eq!(run(busbar, "key holder config eu/rate").await?.code, Some(3));
+
+    for (line, cause) in [
+        ("key put config k v --ttl 1s", "use --expires-after"),
+        ("key schedule accounts k v --deliver-after 1h", "has no timers"),
+        ("key cancel accounts k", "has no timers"),
+    ] {
+        let refused = run(busbar, line).await?;
+        assert_ne!(refused.code, Some(0), "{line}");
+        ensure!(refused.stderr.contains(cause), "{line}: {}", refused.stderr);
+    }
+
+    let apply = async |file: &str| busbar.run_with_input(&["apply", "-f", "-"], file.as_bytes()).await;
+    apply("topics: {config: {store: true}, sessions: {store: true, replicas: 1}}").await?.success()?;
+    stdout(busbar, "key put sessions k v --expires-after 1h").await?;
+    let refused = apply("topics: {other: {store: true, cleanup: delete}}").await?;
+    ensure!(refused.stderr.contains("`store` sets `cleanup`"), "{}", refused.stderr);
+    Ok(())
 }
 
 async fn the_index_changes_no_search(busbar: &Busbar) -> anyhow::Result<()> {

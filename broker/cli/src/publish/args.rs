@@ -39,7 +39,7 @@ enum InputFormat {
 }
 
 /// Also takes the quoted form of an `ETag`.
-fn version(text: &str) -> Result<Version, String> {
+pub(crate) fn version(text: &str) -> Result<Version, String> {
     let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     unquoted.unwrap_or(text).parse::<Version>().map_err(|refusal| refusal.message)
 }
@@ -114,9 +114,12 @@ pub(crate) struct Args {
     /// Delay delivery to consumer groups until this time, such as 2026-11-20T13:00+01:00
     #[arg(long, value_name = "TIME", value_parser = time_ms, conflicts_with = "deliver_after")]
     pub(super) deliver_at: Option<i64>,
-    /// Do not deliver the records to consumer groups after this long, such as 1m
+    /// Do not deliver the records to consumer groups after this long, such as 1m. Their keys stay
     #[arg(long, value_name = "TIME", value_parser = units::duration)]
     pub(super) ttl: Option<Duration>,
+    /// Delete each record's key after this long, such as 30s, unless it is written again. The topic must be a store
+    #[arg(long, value_name = "TIME", value_parser = busbar_views::keys::lifetime, conflicts_with = "tombstone")]
+    key_expires_after: Option<Duration>,
     /// Compress batches: none, lz4 or zstd
     #[arg(long, default_value = "none", value_name = "CODEC")]
     compression: Compression,
@@ -218,6 +221,7 @@ impl Args {
             headers: self.headers.iter().map(|(name, value)| (name.clone(), Bytes::from(value.clone()))).collect(),
             deliver_at: self.deliver_after.map(ScheduleTime::In).or(self.deliver_at.map(ScheduleTime::AtMs)),
             expires_at: self.ttl.map(ScheduleTime::In),
+            key_expires_at: self.key_expires_after.map(ScheduleTime::In),
             ..Record::default()
         }
     }
@@ -270,7 +274,7 @@ impl Args {
     }
 }
 
-fn time_ms(text: &str) -> Result<i64, &'static str> {
+pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
     busbar_views::time::parse_ms(text)
         .ok_or("write a time such as 2026-11-20T12:00Z or 2026-11-20T13:00+01:00; --deliver-after takes a delay")
 }

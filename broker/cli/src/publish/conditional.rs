@@ -21,8 +21,9 @@ use crate::{
 /// The least that a record takes in a batch beside its key, value and headers.
 const RECORD_OVERHEAD_BYTES: usize = 7;
 
+/// The result of a conditional publish, and of a write by `busbar key`.
 #[derive(Default, Serialize)]
-struct Summary {
+pub(crate) struct Summary {
     records: usize,
     /// `stored`, `mismatch` with exit code 4, or with exit code 1 `not_stored` or `unknown`.
     outcome: Outcome,
@@ -43,6 +44,60 @@ enum Outcome {
     Stored,
 }
 
+impl Summary {
+    pub(crate) fn of_one_record() -> Self {
+        Self { records: 1, ..Self::default() }
+    }
+
+    /// Notes the result of a write, and returns its error.
+    pub(crate) fn note(&mut self, written: Result<Version, KeyError>, ends_absent: bool) -> anyhow::Result<()> {
+        match written {
+            Ok(version) => {
+                self.outcome = Outcome::Stored;
+                self.version = (!ends_absent).then(|| version.to_string());
+                Ok(())
+            }
+            Err(KeyError::Mismatch { key, current }) => {
+                self.outcome = Outcome::Mismatch;
+                self.current_version = current.map(|version| version.to_string());
+                Err(anyhow!(mismatch_text(&key, current)))
+            }
+            Err(error) => {
+                self.outcome = if error.has_no_side_effects() { Outcome::NotStored } else { Outcome::Unknown };
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Prints the summary and the error. After a failure, it also prints one of the two sentences.
+    pub(crate) fn report(
+        &self,
+        published: anyhow::Result<()>,
+        format: Format,
+        if_unknown: &str,
+        if_not_stored: &str,
+    ) -> anyhow::Result<ExitCode> {
+        let printed = match (format, &self.version) {
+            (Format::Json, _) => output::json(self),
+            (Format::Text, Some(version)) => output::line(version),
+            (Format::Text, None) => Ok(()),
+        };
+        // A closed stdout must not turn a failure into a quiet success, so `printed` counts only after a success.
+        let Err(error) = published else {
+            printed.context("the records are stored, but their version can't be printed")?;
+            return Ok(ExitCode::SUCCESS);
+        };
+
+        output::diagnose(format_args!("error: {}", output::explain(&error)));
+        match self.outcome {
+            Outcome::Mismatch => return Ok(ExitCode::from(EXIT_MISMATCH)),
+            Outcome::Unknown => output::diagnose(if_unknown),
+            Outcome::NotStored | Outcome::Stored => output::diagnose(if_not_stored),
+        }
+        Ok(ExitCode::FAILURE)
+    }
+}
+
 pub(super) async fn run(
     client: &Client,
     args: &Args,
@@ -59,27 +114,9 @@ pub(super) async fn run(
         } => published,
     };
 
-    let printed = match (args.output.format, &summary.version) {
-        (Format::Json, _) => output::json(&summary),
-        (Format::Text, Some(version)) => output::line(version),
-        (Format::Text, None) => Ok(()),
-    };
-    // A closed stdout must not turn a failure into a quiet success, so `printed` counts only after a success.
-    let Err(error) = published else {
-        printed.context("the records are stored, but their version can't be printed")?;
-        return Ok(ExitCode::SUCCESS);
-    };
-
-    output::diagnose(format_args!("error: {}", output::explain(&error)));
     let name = input.name;
-    match summary.outcome {
-        Outcome::Mismatch => return Ok(ExitCode::from(EXIT_MISMATCH)),
-        Outcome::Unknown => output::diagnose(format_args!(
-            "either all of {name} was published or none of it; `busbar key history` shows which"
-        )),
-        Outcome::NotStored | Outcome::Stored => output::diagnose(format_args!("no line of {name} was published")),
-    }
-    Ok(ExitCode::FAILURE)
+    let if_unknown = format!("either all of {name} was published or none of it; `busbar key history` shows which");
+    summary.report(published, args.output.format, &if_unknown, &format!("no line of {name} was published"))
 }
 
 /// The input's records. Reading stops as soon as they can't fit into one batch.
@@ -118,23 +155,7 @@ async fn publish(client: &Client, args: &Args, records: Vec<Record>, summary: &m
     summary.outcome = Outcome::Unknown;
     let keys = client.keys(args.topic.as_str());
     let published = timeout(args.timeout.unwrap_or(Duration::MAX), keys.publish_if(records, conditions)).await;
-    match published.map_err(|_| anyhow!("not acknowledged within --timeout"))? {
-        Ok(version) => {
-            summary.outcome = Outcome::Stored;
-            summary.version = (!ends_absent).then(|| version.to_string());
-            Ok(())
-        }
-        Err(KeyError::Mismatch { key, current }) => {
-            summary.outcome = Outcome::Mismatch;
-            summary.current_version = current.map(|version| version.to_string());
-            Err(anyhow!(mismatch_text(&key, current)))
-        }
-        Err(KeyError::Failed(error)) => {
-            summary.outcome = Outcome::NotStored;
-            Err(error.into())
-        }
-        Err(unknown) => Err(unknown.into()),
-    }
+    summary.note(published.map_err(|_| anyhow!("not acknowledged within --timeout"))?, ends_absent)
 }
 
 #[cfg(test)]

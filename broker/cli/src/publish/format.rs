@@ -70,6 +70,7 @@ impl RecordParser {
                 record.headers.extend_from_slice(&self.template.headers);
                 record.deliver_at = self.template.deliver_at;
                 record.expires_at = self.template.expires_at;
+                record.key_expires_at = self.template.key_expires_at;
                 Ok(Some(record))
             }
         }

@@ -11,6 +11,8 @@ const WRAPPED_LIST: &str = "the list is inside an object: take it out with `jq .
 /// By default, pandas writes each column as an object whose keys are the rows' numbers.
 const VALUE_COLUMN: &[u8] = br#""value":{"0":"#;
 const BY_COLUMNS: &str = r#"the table is written by columns: in pandas, use to_json(orient="records")"#;
+/// What `busbar key` prints about a record, like its `offset`. The expiry itself is in a header.
+const KEY_FACTS: [&str; 2] = ["version", "expires_at_ms"];
 /// How much of the parser's message is kept. It may quote a whole value.
 const ERROR_CHARS_MAX: usize = 200;
 
@@ -41,8 +43,9 @@ pub(crate) fn parse(line: &[u8]) -> anyhow::Result<Record> {
         r#"no "value" or "value_base64"; --input raw publishes the whole input as one value, and --input lines each line"#
     );
 
-    // A misspelled key would publish the record without that part. `busbar key` prints `version`, like `offset`.
-    if let Some(key) = keys.all.keys().find(|key| !NewRecord::is_known_key(key) && *key != "version") {
+    // A misspelled key would publish the record without that part. 
+    let is_known = |key: &str| NewRecord::is_known_key(key) || KEY_FACTS.contains(&key);
+    if let Some(key) = keys.all.keys().find(|key| !is_known(key)) {
         let key: String = key.chars().take(ERROR_CHARS_MAX).collect();
         bail!(r#"unknown key {key:?}; a record has "key", "value", "headers", "timestamp" and "partition""#);
     }

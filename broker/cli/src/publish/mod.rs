@@ -40,7 +40,8 @@ use std::{cell::RefCell, process::ExitCode, time::Instant};
 use futures::FutureExt as _;
 
 pub(crate) use self::{
-    args::{Args, header},
+    args::{Args, header, time_ms, version},
+    conditional::Summary as WriteSummary,
     format::unescape,
 };
 use self::{

@@ -17,7 +17,7 @@ pub(crate) use self::template::Template;
 use crate::output::{self, Format, OutputArgs};
 
 /// The options that choose how a record is printed, as alternatives to `-o` (whose id in clap is `format`).
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(crate) struct PrintArgs {
     /// Print a line such as '{time} {key} {headers} {value}' for each record. The other fields are {topic},
     /// {partition}, {offset}, {timestamp}, {size} and {header:NAME}
@@ -49,9 +49,32 @@ struct KeyRecordView<'a> {
     record: RecordView<'a>,
     /// The version that the record gave its key, for `pub --if-version`. After a tombstone, no version matches.
     version: String,
+    /// When the key expires, unless it is written again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<i64>,
+}
+
+/// What only the records of `busbar key` come with.
+#[derive(Clone, Copy)]
+struct KeyFacts {
+    version: Version,
+    expires_at_ms: Option<i64>,
 }
 
 impl PrintArgs {
+    /// Whether the user has chosen a template or exact bytes.
+    pub(crate) fn is_chosen(&self) -> bool {
+        self.template.is_some() || self.raw
+    }
+
+    /// The user's choice, or else the template `default`.
+    pub(crate) fn or_template(&self, default: &str) -> anyhow::Result<Self> {
+        if self.is_chosen() {
+            return Ok(self.clone());
+        }
+        Ok(Self { template: Some(Template::parse(default).map_err(anyhow::Error::msg)?), raw: false })
+    }
+
     /// Prints the record on stdout, in the chosen format.
     pub(crate) fn print(&self, record: &ConsumedRecord, output: OutputArgs) -> io::Result<()> {
         self.print_decoded(record, &Decoded { key: None, value: record.value().clone() }, output)
@@ -67,14 +90,15 @@ impl PrintArgs {
         output::bytes(&self.render(record, decoded, output)?)
     }
 
-    /// Like [`Self::print_decoded`], with the version in JSON and for a template.
+    /// Like [`Self::print_decoded`], with the version and the expiry in JSON and for a template.
     pub(crate) fn print_with_version(
         &self,
         record: &KeyRecord,
         decoded: &Decoded,
         output: OutputArgs,
     ) -> io::Result<()> {
-        output::bytes(&self.render_with(record, Some(record.version()), decoded, output)?)
+        let facts = KeyFacts { version: record.version(), expires_at_ms: record.key_expires_at_ms() };
+        output::bytes(&self.render_with(record, Some(facts), decoded, output)?)
     }
 
     /// The bytes that [`Self::print_decoded`] prints.
@@ -85,7 +109,7 @@ impl PrintArgs {
     fn render_with(
         &self,
         record: &ConsumedRecord,
-        version: Option<Version>,
+        facts: Option<KeyFacts>,
         decoded: &Decoded,
         output: OutputArgs,
     ) -> io::Result<Vec<u8>> {
@@ -96,22 +120,24 @@ impl PrintArgs {
         view.key = decoded.key.as_deref().or(view.key);
         view.value = view.value.map(|_| value);
         if output.format == Format::Json {
-            let mut line = match version {
-                Some(version) => serde_json::to_vec(&KeyRecordView { record: view, version: version.to_string() })?,
+            let mut line = match facts {
+                Some(KeyFacts { version, expires_at_ms }) => {
+                    serde_json::to_vec(&KeyRecordView { record: view, version: version.to_string(), expires_at_ms })?
+                }
                 None => serde_json::to_vec(&view)?,
             };
             line.push(b'\n');
             return Ok(line);
         }
 
-        if record.is_null() {
+        if record.is_null() && self.template.as_ref().is_none_or(Template::has_value) {
             report_tombstone(record);
         }
         // Only a terminal needs protection from a publisher's bytes. A program needs them as they are.
         let escapes = *IS_TERMINAL && !self.raw;
         Ok(match &self.template {
-            Some(template) if escapes => template.render(&view, version, |field| line_with_notice(&field).into_bytes()),
-            Some(template) => template.render(&view, version, |field| field),
+            Some(template) if escapes => template.render(&view, facts, |field| line_with_notice(&field).into_bytes()),
+            Some(template) => template.render(&view, facts, |field| field),
             None if escapes => [line_with_notice(value).as_bytes(), b"\n"].concat(),
             None if self.raw => value.to_vec(),
             None => [value, b"\n"].concat(),

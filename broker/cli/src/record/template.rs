@@ -1,9 +1,9 @@
 //! The template of `--format`: text with fields in braces, such as `{key}={value}`.
 
-use busbar_client::Version;
 use busbar_proto::time::exact_time_text;
 use busbar_views::record::RecordView;
 
+use super::KeyFacts;
 use crate::publish::unescape;
 
 const SYNTAX: &str = "the fields are {topic}, {partition}, {offset}, {time}, {timestamp}, {key}, {value}, {size}, \
@@ -25,6 +25,7 @@ enum Field {
     Partition,
     Offset,
     Version,
+    Expires,
     Time,
     Timestamp,
     Key,
@@ -37,8 +38,8 @@ enum Field {
 impl Template {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let template = Self::parse_with_version(text)?;
-        if template.0.iter().any(|part| matches!(part, Part::Field(Field::Version))) {
-            return Err("only `busbar key` has the field {version}".to_owned());
+        if template.0.iter().any(|part| matches!(part, Part::Field(Field::Version | Field::Expires))) {
+            return Err("only `busbar key` has the field {version} or {expires}".to_owned());
         }
         Ok(template)
     }
@@ -66,18 +67,23 @@ impl Template {
         Ok(Self(parts))
     }
 
+    /// Whether the template prints the value or its size, which are alike for a tombstone and an empty value.
+    pub(super) fn has_value(&self) -> bool {
+        self.0.iter().any(|part| matches!(part, Part::Field(Field::Value | Field::Size)))
+    }
+
     /// Fills in the record's fields, each converted by `encode`, and ends the line unless the template does.
     pub(super) fn render(
         &self,
         record: &RecordView<'_>,
-        version: Option<Version>,
+        facts: Option<KeyFacts>,
         encode: impl Fn(Vec<u8>) -> Vec<u8>,
     ) -> Vec<u8> {
         let mut line = Vec::new();
         for part in &self.0 {
             match part {
                 Part::Literal(byte) => line.push(*byte),
-                Part::Field(field) => line.extend(encode(field.bytes(record, version))),
+                Part::Field(field) => line.extend(encode(field.bytes(record, facts))),
             }
         }
 
@@ -106,6 +112,7 @@ impl Field {
             "partition" => Self::Partition,
             "offset" => Self::Offset,
             "version" => Self::Version,
+            "expires" => Self::Expires,
             "time" => Self::Time,
             "timestamp" => Self::Timestamp,
             "key" => Self::Key,
@@ -120,12 +127,15 @@ impl Field {
     }
 
     /// The field's content. A key, value or header that is missing or null is empty.
-    fn bytes(&self, record: &RecordView<'_>, version: Option<Version>) -> Vec<u8> {
+    fn bytes(&self, record: &RecordView<'_>, facts: Option<KeyFacts>) -> Vec<u8> {
         match self {
             Self::Topic => record.topic.as_bytes().to_vec(),
             Self::Partition => record.partition.to_string().into_bytes(),
             Self::Offset => record.offset.to_string().into_bytes(),
-            Self::Version => version.map(|version| version.to_string()).unwrap_or_default().into_bytes(),
+            Self::Version => facts.map(|facts| facts.version.to_string()).unwrap_or_default().into_bytes(),
+            Self::Expires => {
+                facts.and_then(|facts| facts.expires_at_ms).map(exact_time_text).unwrap_or_default().into_bytes()
+            }
             Self::Time => exact_time_text(record.timestamp_ms).into_bytes(),
             Self::Timestamp => record.timestamp_ms.to_string().into_bytes(),
             Self::Key => record.key.unwrap_or_default().to_vec(),

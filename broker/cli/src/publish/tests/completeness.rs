@@ -32,6 +32,7 @@ fn names(option: PublishOption) -> (&'static str, &'static str) {
         PublishOption::Partition => ("partition keep-partitions", "busbar-partition"),
         PublishOption::DeliveryTime => ("deliver-after deliver-at", "busbar-deliver-at"),
         PublishOption::Expiry => ("ttl", "busbar-expires-at"),
+        PublishOption::KeyExpiry => ("key-expires-after", "busbar-key-expires-after busbar-key-expires-at"),
         PublishOption::Tombstone => ("tombstone", ""),
     }
 }

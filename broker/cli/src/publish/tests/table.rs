@@ -12,7 +12,7 @@ macro_rules! dimension {
     };
 }
 
-dimension!(PublishOption: Key, IdempotencyKey, Condition, Atomic, Partition, DeliveryTime, Expiry, Tombstone);
+dimension!(PublishOption: Key, IdempotencyKey, Condition, Atomic, Partition, DeliveryTime, Expiry, KeyExpiry, Tombstone);
 dimension!(Kind: Plain, Compacted, Indexed, Retention);
 dimension!(Routing: Unrouted, Split, Shadow);
 dimension!(Way: Rust, Command, Http);
@@ -88,6 +88,11 @@ impl Cell {
                 (Plain | Compacted | Retention, Unrouted | Shadow) => Acts,
                 (Plain | Compacted | Retention, Split) => Exception(NAMES_PARTITION),
             },
+
+            // Only a store takes it, and the tests of keys cover those.
+            (KeyExpiry, Plain | Compacted | Indexed | Retention, Unrouted | Split | Shadow, Rust | Command | Http) => {
+                Refused("expir")
+            }
 
             // The delay is longer than the retention.
             (DeliveryTime, kind, Unrouted | Split | Shadow, Rust | Command | Http) => match kind {

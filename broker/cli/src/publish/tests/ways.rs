@@ -100,6 +100,7 @@ async fn in_rust(client: &Client, cell: Cell, step: Step) -> anyhow::Result<Stri
         }
         (PublishOption::Partition, _) => drop(producer.send_and_wait(record.partition(named_partition(cell))).await?),
         (PublishOption::DeliveryTime, _) => drop(producer.send_and_wait(record.deliver_after(DELAY)).await?),
+        (PublishOption::KeyExpiry, _) => drop(producer.send_and_wait(record.key_expires_after(DELAY)).await?),
         (PublishOption::Expiry, _) => drop(producer.send_and_wait(record.ttl(TTL)).await?),
         (PublishOption::Tombstone, Step::Second) => {
             producer.send_and_wait(Record::tombstone(cell.key()).header("region", "eu")).await?;
@@ -123,6 +124,7 @@ async fn with_command(node: &TestNode, cell: Cell, step: Step) -> Reply {
         }
         (PublishOption::Partition, _) => format!("--partition {} {one}", named_partition(cell)),
         (PublishOption::DeliveryTime, _) => format!("--deliver-after {}s {one}", DELAY.as_secs()),
+        (PublishOption::KeyExpiry, _) => format!("--key-expires-after {}s {one}", DELAY.as_secs()),
         (PublishOption::Expiry, _) => format!("--ttl {}s {one}", TTL.as_secs()),
         (PublishOption::Tombstone, Step::Second) => format!("--tombstone --key {}", cell.key()),
     };
@@ -168,6 +170,7 @@ async fn over_http(node: &TestNode, cell: Cell, step: Step) -> anyhow::Result<Re
         }
         (PublishOption::Partition, _) => headers.push(format!("Busbar-Partition: {}", named_partition(cell))),
         (PublishOption::DeliveryTime, _) => headers.push(format!("Busbar-Deliver-At: {}", time_in(DELAY)?)),
+        (PublishOption::KeyExpiry, _) => headers.push(format!("Busbar-Key-Expires-After: {}s", DELAY.as_secs())),
         (PublishOption::Expiry, _) => headers.push(format!("Busbar-Expires-At: {}", time_in(TTL)?)),
         (PublishOption::Tombstone, Step::Second) => {
             request = format!("POST {topic}/batch");
