@@ -130,7 +130,8 @@ impl ValueArgs {
 }
 
 fn read_value(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let source: Box<dyn Read> = if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let source: Box<dyn Read> =
+        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
     let limit = u64::from(LARGE_BATCH_BYTES_MAX);
     let mut value = Vec::new();
     let bytes = source.take(limit + 1).read_to_end(&mut value)?;

@@ -43,7 +43,7 @@ pub(crate) fn parse(line: &[u8]) -> anyhow::Result<Record> {
         r#"no "value" or "value_base64"; --input raw publishes the whole input as one value, and --input lines each line"#
     );
 
-    // A misspelled key would publish the record without that part. 
+    // A misspelled key would publish the record without that part.
     let is_known = |key: &str| NewRecord::is_known_key(key) || KEY_FACTS.contains(&key);
     if let Some(key) = keys.all.keys().find(|key| !is_known(key)) {
         let key: String = key.chars().take(ERROR_CHARS_MAX).collect();

@@ -55,7 +55,13 @@ enum Call {
 
 impl Call {
     /// Returns the record to publish, unless it would not do what the call says. `due_ms` is the request's time.
-    async fn checked(self, keys: &Keys, key: &Bytes, mut record: Record, due_ms: Option<i64>) -> Result<Record, Problem> {
+    async fn checked(
+        self,
+        keys: &Keys,
+        key: &Bytes,
+        mut record: Record,
+        due_ms: Option<i64>,
+    ) -> Result<Record, Problem> {
         match self {
             Self::Put if record.headers.iter().any(|(name, _)| name == EXPIRES_AT) => Err(Problem::invalid(
                 "Busbar-Expires-At ends a record's deliveries, and its key would stay: to expire the key, send \

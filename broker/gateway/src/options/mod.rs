@@ -192,7 +192,9 @@ impl Operation {
         } else if header == "idempotency-key" && is_write {
             Problem::invalid("this request would be repeated despite Idempotency-Key, which is for records and keys")
         } else if header == "last-event-id" {
-            Problem::invalid("Last-Event-ID resumes only a watch of keys, or a read of /v1/topics/TOPIC/records; a page takes `cursor`")
+            Problem::invalid(
+                "Last-Event-ID resumes only a watch of keys, or a read of /v1/topics/TOPIC/records; a page takes `cursor`",
+            )
         } else if header == EXPECT && !is_only("100-continue") {
             Problem::invalid("the header Expect must be 100-continue").with_status(StatusCode::EXPECTATION_FAILED)
         } else if header == TRANSFER_ENCODING && !is_only("chunked") {

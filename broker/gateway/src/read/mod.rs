@@ -36,18 +36,18 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use tokio::{sync::mpsc, task::JoinHandle};
 
-use self::{
-    output::{Output, RecordPage},
-    params::{PageQuery, ReadQuery},
-    plan::{Source, Wanted},
-    reader::Reader,
-};
 pub(crate) use self::{
     output::Framing,
     params::{Format, Point},
     reader::ROOM_TIMEOUT,
     reconnect::Reconnect,
     topic::ReadTopic,
+};
+use self::{
+    output::{Output, RecordPage},
+    params::{PageQuery, ReadQuery},
+    plan::{Source, Wanted},
+    reader::Reader,
 };
 use crate::{
     caller::Caller,

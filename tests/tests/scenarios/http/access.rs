@@ -144,9 +144,11 @@ async fn timers_and_watches_need_their_rights_and_a_revocation_ends_a_watch() ->
     }
 
     let mut watches = Vec::new();
-    for (path, first_events) in
-        [("watch?prefix=", &["reset", "ready"][..]), ("keys/k/watch", &["reset", "ready"]), ("keys/k/holder/watch", &[""])]
-    {
+    for (path, first_events) in [
+        ("watch?prefix=", &["reset", "ready"][..]),
+        ("keys/k/watch", &["reset", "ready"]),
+        ("keys/k/holder/watch", &[""]),
+    ] {
         let path = format!("{STORE}/{path}");
         writer.get(&path, &[]).await?.problem(403, "PERMISSION_DENIED")?;
         let mut watch = reader.events(&path, &[])?;

@@ -96,7 +96,10 @@ impl Observed {
         let mut is_delivered = true;
         match cell.option {
             // The second request, if there is one, has stored nothing.
-            PublishOption::Key | PublishOption::IdempotencyKey | PublishOption::Condition | PublishOption::KeyExpiry => {}
+            PublishOption::Key
+            | PublishOption::IdempotencyKey
+            | PublishOption::Condition
+            | PublishOption::KeyExpiry => {}
             PublishOption::Atomic => wanted.push(Some("last")),
             PublishOption::Partition => partition = named_partition(cell),
             PublishOption::DeliveryTime => {

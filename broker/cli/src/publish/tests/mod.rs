@@ -135,7 +135,11 @@ async fn second_request(node: &TestNode, cell: Cell) -> anyhow::Result<()> {
     }
 
     let refusal = match cell.option {
-        PublishOption::Key | PublishOption::Partition | PublishOption::DeliveryTime | PublishOption::Expiry | PublishOption::KeyExpiry => {
+        PublishOption::Key
+        | PublishOption::Partition
+        | PublishOption::DeliveryTime
+        | PublishOption::Expiry
+        | PublishOption::KeyExpiry => {
             return Ok(());
         }
         PublishOption::IdempotencyKey | PublishOption::Tombstone => None,
