@@ -1,0 +1,347 @@
+//! The only writer of a partition's due index. The builder reads the partition as a consumer of committed records does,
+//! so it gets the bucket's records too, and no aborted ones.
+//!
+//! Invariant: no retained record is skipped. While the log or the bucket can't be read, the covered offsets don't grow.
+
+use std::{
+    error::Error,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use busbar_delivery::times::{self, KEY_EXPIRES_AT, Times};
+use busbar_machine::partition::records::{OpenBatch, RawRecord};
+use busbar_planted::bound;
+use busbar_proto::{Offset, batch, compaction::KeyHash};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{
+    DueIndex, Snapshot, State,
+    counts::Counts,
+    has_timers,
+    rows::{Change, Manifest, Row, Rows},
+};
+use crate::partition::{
+    Replica,
+    key_index::{Place, is_in_log},
+    log::Origin,
+    reader::{Isolation, Reader},
+};
+
+/// The bytes of batches for one write.
+const STEP_BYTES: usize = 1 << 20;
+/// The most trimmed records whose rows one write deletes.
+const TRIM_RECORDS: usize = 8 << 10;
+/// While no query waits, new records are collected for this long, because each write is synced.
+const COLLECT_TIME: Duration = Duration::from_millis(100);
+/// A manifest that has moved on without new rows is stored after this time, which bounds what a restart reads.
+const MANIFEST_AGE: Duration = Duration::from_secs(30);
+/// The delay after the log or the store has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+type Failure = Box<dyn Error + Send + Sync>;
+type Records = Vec<(Row, Option<Place>)>;
+
+pub(super) struct Builder {
+    replica: Arc<Replica>,
+}
+
+/// The index as the builder has it.
+struct Build {
+    rows: Rows,
+    manifest: Manifest,
+    /// Since when the stored manifest is behind.
+    unstored_since: Option<Instant>,
+    /// Kept only while there is more to read, because a reader makes a follower ask for each commit.
+    reader: Option<Reader>,
+}
+
+impl Drop for Builder {
+    fn drop(&mut self) {
+        let failure = Some("the replica has stopped".to_owned());
+        self.index().state.send_replace(State { loaded: None, failure });
+    }
+}
+
+impl Builder {
+    pub(super) fn new(replica: Arc<Replica>) -> Self {
+        Self { replica }
+    }
+
+    pub(super) async fn run(self) {
+        let mut trusts_rows = true;
+        loop {
+            let build = match self.load(trusts_rows).await {
+                Ok(build) => build,
+                Err(failure) => {
+                    self.pause_after(failure).await;
+                    continue;
+                }
+            };
+
+            let store = build.rows.store.clone();
+            tokio::select! {
+                biased;
+                () = store.wait_lost() => {}
+                () = self.follow(build) => {}
+            }
+            // Queries must learn of the rebuild before any row is deleted.
+            self.index().state.send_replace(State::default());
+            trusts_rows = false;
+        }
+    }
+
+    fn index(&self) -> &DueIndex {
+        self.replica.due_index().index()
+    }
+
+    /// Continues from the stored manifest if the log confirms it, and otherwise deletes the stored rows.
+    async fn load(&self, trusts_rows: bool) -> Result<Build, Failure> {
+        let replica = &self.replica;
+        let schedule = replica.due_index();
+        let store = schedule.shared().store.open().await?;
+        let rows = Rows::new(store, replica.group_id(), schedule.position as u32);
+
+        let stored = if trusts_rows { rows.manifest().await? } else { None };
+        if let Some(manifest) = stored
+            && is_in_log(replica.group(), manifest.at).await
+            && self.can_resume(&manifest)
+        {
+            // An earlier run may have deleted rows, so the next erasure must look.
+            self.index().has_deletions.store(true, Relaxed);
+            return Ok(Build { rows, manifest, unstored_since: None, reader: None });
+        }
+
+        rows.delete_all().await?;
+        *rows.counts.lock().await = Counts::of_no_rows();
+        let at = replica.group().machine().applied().at;
+        let (log_start, _) = replica.bounds();
+        let covered = log_start..log_start;
+        let manifest = Manifest { at, covered, records: 0, has_timers: has_timers(replica), has_caught_up: false };
+        Ok(Build { rows, manifest, unstored_since: Some(Instant::now()), reader: None })
+    }
+
+    /// Whether the index is not ahead of the log, nor so old that compaction has removed tombstones after it.
+    fn can_resume(&self, manifest: &Manifest) -> bool {
+        let end = manifest.covered.end;
+        let (is_ahead, has_all_tombstones) = self.replica.read_state(|state| {
+            (end > state.high_watermark(), state.tombstone_horizon().offset <= state.log_start().max(end))
+        });
+        !is_ahead && (has_all_tombstones || !manifest.has_timers) && manifest.fits(&self.replica)
+    }
+
+    /// Returns when the index must be built again.
+    async fn follow(&self, mut build: Build) {
+        let index = self.index();
+        let mut applied = self.replica.group().machine().watch();
+        self.announce(&build);
+        while build.manifest.fits(&self.replica) {
+            applied.mark_unchanged();
+            match self.step(&mut build).await {
+                Ok(true) => tokio::task::coop::consume_budget().await,
+                Ok(false) => {
+                    let store_at = build.unstored_since.map(|since| since + MANIFEST_AGE);
+                    let collected = async {
+                        // The sender lives as long as the group, which the replica holds.
+                        drop(applied.changed().await);
+                        tokio::time::sleep(COLLECT_TIME).await;
+                    };
+                    tokio::select! {
+                        biased;
+                        () = index.wanted.notified() => {}
+                        () = collected => {}
+                        () = tokio::time::sleep_until(store_at.unwrap_or_else(Instant::now)), if store_at.is_some() => {}
+                    }
+                }
+                Err(failure) => {
+                    // A trim that overtakes a read is no failure.
+                    let is_overtaken = build.manifest.covered.end < self.replica.bounds().0;
+                    if is_overtaken {
+                        tokio::time::sleep(COLLECT_TIME).await;
+                    } else {
+                        self.pause_after(failure).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Deletes the rows of some trimmed records, or else indexes some new ones. Returns whether more is to do.
+    async fn step(&self, build: &mut Build) -> Result<bool, Failure> {
+        let (log_start, last_stable, _) = self.replica.log().stable_bounds();
+        let mut next = build.manifest.clone();
+        // After a failure, the reader would be ahead of the rows.
+        let mut reader = build.reader.take();
+
+        let change = if next.covered.start < log_start {
+            trim(&build.rows, &mut next, log_start).await?
+        } else if next.covered.end < last_stable {
+            let mut current = match reader.take().filter(|reader| reader.next_offset() == next.covered.end) {
+                Some(reader) => reader,
+                None => self.replica.reader(next.covered.end)?.isolated(Isolation::Committed).listing_origins(),
+            };
+            let records = self.read(&mut current, last_stable, next.has_timers).await?;
+            next.covered.end = current.next_offset();
+            reader = Some(current);
+
+            let has_rows = next.records > 0;
+            if records.iter().any(|(row, _)| has_rows || row.has_time()) {
+                build.rows.read(move |rows, store| rows.change_for(store, records, has_rows)).await?
+            } else {
+                Change::default()
+            }
+        } else {
+            Change::default()
+        };
+
+        // The position is taken after the read, so that it confirms all that was read. A checkpoint that was installed
+        // meanwhile must not be hidden by it.
+        let at = self.replica.group().machine().applied().at;
+        if !build.manifest.fits(&self.replica) {
+            return Ok(true);
+        }
+        let has_more = next.covered.start < log_start || next.covered.end < last_stable;
+        next.at = at;
+        next.has_caught_up |= !has_more;
+        self.commit(build, change, next).await?;
+        build.reader = reader.filter(|_| has_more);
+        Ok(has_more)
+    }
+
+    /// Reads about [`STEP_BYTES`], but not far beyond `end`.
+    async fn read(&self, reader: &mut Reader, end: Offset, has_timers: bool) -> Result<Records, Failure> {
+        let step_bytes = bound(STEP_BYTES, 1 << 10);
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        while reader.next_offset() < end && bytes < step_bytes {
+            let from = reader.next_offset();
+            reader.readable().await?;
+            let runs = reader.next(step_bytes).await?;
+            if reader.next_offset() == from {
+                return Err(format!("offset {from} can't be read now").into());
+            }
+
+            let batches: Vec<_> = runs.into_iter().flat_map(|run| batch::split(run.batches)).collect();
+            // A read of hidden batches alone counts too.
+            bytes += step_bytes / 64;
+            for found in batches {
+                let (header, batch) = found?;
+                bytes += batch.len();
+                let origin = reader.origin_of(header.base_offset);
+                let stored = batch.clone();
+                let read = move |open: &OpenBatch| records_of(open, &stored, origin, from, has_timers);
+                // No consumer can decode what the broker can't, so none waits for such a batch's records.
+                records.extend(self.replica.set().opener().open(batch, read).await?.unwrap_or_default());
+            }
+        }
+        Ok(records)
+    }
+
+    /// Stores the change, and shows it to queries. A manifest alone can wait: reading its records again adds no row.
+    async fn commit(&self, build: &mut Build, change: Change, mut next: Manifest) -> Result<(), Failure> {
+        let index = self.index();
+        let has_changes = !change.is_empty();
+        let is_manifest_old = build.unstored_since.is_some_and(|since| since.elapsed() >= MANIFEST_AGE);
+        // The last free space is for what frees more: votes, the catalog and retention.
+        let is_disk_full = self.replica.due_index().shared().disk.is_full();
+        if is_disk_full && !change.added.is_empty() {
+            return Err("the disk is full".into());
+        }
+
+        if has_changes || (is_manifest_old && !is_disk_full) {
+            let has_deletions = !change.deleted.is_empty();
+            next.records = (next.records + change.added.len() as u64).saturating_sub(change.deleted.len() as u64);
+            if let Err(error) = build.rows.write(change, &next).await {
+                // The write may have taken effect, and then the manifest in memory would not match the rows.
+                build.rows.store.report_lost(&error.0);
+                return Err(error.into());
+            }
+            index.has_deletions.fetch_or(has_deletions, Relaxed);
+            build.unstored_since = None;
+        } else if is_manifest_old || (next != build.manifest && build.unstored_since.is_none()) {
+            build.unstored_since = Some(Instant::now());
+        }
+
+        build.manifest = next;
+        self.announce(build);
+        if has_changes {
+            index.changes.send_modify(|count| *count += 1);
+        }
+        Ok(())
+    }
+
+    fn announce(&self, build: &Build) {
+        let loaded = Some(Snapshot { rows: build.rows.clone(), manifest: build.manifest.clone() });
+        // A query asks the builder for a step whenever it is woken, so it must be woken only by news.
+        self.index().state.send_if_modified(|state| {
+            let is_known = state.loaded.as_ref().is_some_and(|known| known.manifest == build.manifest);
+            let is_news = !is_known || state.failure.is_some();
+            *state = State { loaded, failure: None };
+            is_news
+        });
+    }
+
+    /// Tells the queries that wait, and logs each new failure once.
+    async fn pause_after(&self, failure: Failure) {
+        let failure = failure.to_string();
+        let state = &self.index().state;
+        let is_new = state.send_if_modified(|it| it.failure.replace(failure.clone()).as_ref() != Some(&failure));
+        if is_new {
+            let (group, partition) = (self.replica.group_id(), self.replica.partition());
+            tracing::warn!(%group, %partition, failure, "can't extend the index of due times; retrying");
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Moves the manifest's start towards `log_start`, and returns the deletion of the records that it has passed.
+async fn trim(rows: &Rows, manifest: &mut Manifest, log_start: Offset) -> Result<Change, Failure> {
+    let trimmed = manifest.covered.start..log_start;
+    let limit = bound(TRIM_RECORDS, 4);
+    let find = rows.read(move |rows, store| {
+        let mut found = Vec::new();
+        rows.visit_offsets(store, trimmed, |row| {
+            found.push(row);
+            found.len() < limit
+        })?;
+        Ok(found)
+    });
+    let deleted = find.await?;
+
+    let start = deleted.last().filter(|_| deleted.len() == limit).map_or(log_start, |last| last.offset.advance(1));
+    manifest.covered = start..manifest.covered.end.max(start);
+    Ok(Change { added: Vec::new(), deleted })
+}
+
+/// The records from an offset on that have a time, or a key whose earlier record they replace.
+fn records_of(open: &OpenBatch, stored: &Bytes, origin: Option<Origin>, from: Offset, has_timers: bool) -> Records {
+    let mut records = Vec::new();
+    for record in open.records_from(from) {
+        let key = record.key.filter(|_| has_timers).map(|key| KeyHash::of(key).get());
+        let expires_ms = key.and_then(|_| key_expiry_ms(&record));
+        let row = Row { offset: record.offset, due_ms: due_ms(&record), expires_ms, key };
+        if row.has_time() {
+            records.push((row, origin.and_then(|origin| Place::within(&record, stored, origin))));
+        } else if key.is_some() {
+            records.push((row, None));
+        }
+    }
+    records
+}
+
+/// The time until which a consumer lets the record wait.
+pub(super) fn due_ms(record: &RawRecord<'_>) -> Option<i64> {
+    Times::read(|name| record.header(name)).0.waits_until()
+}
+
+/// The time is below `i64::MAX`, as due times are, so that a position can follow all rows.
+fn key_expiry_ms(record: &RawRecord<'_>) -> Option<i64> {
+    let expires_ms = record.header(KEY_EXPIRES_AT).filter(|_| !record.is_tombstone).and_then(times::parse)?;
+    Some(expires_ms.min(i64::MAX - 1))
+}
+
+/// Whether a record of a topic with timers gets rows.
+pub(in crate::partition) fn has_time(record: &RawRecord<'_>) -> bool {
+    due_ms(record).is_some() || key_expiry_ms(record).is_some()
+}
