@@ -68,6 +68,8 @@ pub struct StoredEntry {
     pub head: Bytes,
     /// The entry's records.
     pub body: Bytes,
+    /// Where the body is in the payload of the local log's entry, if that is known.
+    pub body_start: Option<usize>,
 }
 
 /// A Raft group on this node with the state machine `M`. It derefs to [`GroupHandle`] for operations that do not need
@@ -247,7 +249,7 @@ fn with_records(from: LogIndex, entries: Vec<Entry>) -> (Vec<StoredEntry>, LogIn
         let is_normal = convert::is_normal(entry.kind) && entry.head_len as usize <= body.len();
         is_normal.then(|| {
             let head = body.split_to(entry.head_len as usize);
-            StoredEntry { index: LogIndex::new(entry.index), head, body }
+            StoredEntry { index: LogIndex::new(entry.index), body_start: Some(head.len()), head, body }
         })
     });
     (records.collect(), next)

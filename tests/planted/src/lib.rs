@@ -152,6 +152,8 @@ bugs! {
     UploadBeforeSync = "upload-before-sync",
     /// Compaction removes records that the stored key index has not reached.
     CompactPastKeyIndex = "compact-past-key-index",
+    /// The index of due times answers for offsets that it has not read yet.
+    TrustPartialDueIndex = "trust-partial-due-index",
     /// The groups of a topic that comes back from the trash have lost their progress in it.
     UndeleteForgetsProgress = "undelete-forgets-progress",
 }

@@ -11,6 +11,7 @@ pub mod claims;
 pub mod compactor;
 pub(crate) mod conditions;
 mod dense;
+pub mod due_index;
 mod excerpt;
 pub(crate) mod expiry;
 pub(crate) mod gate;

@@ -18,7 +18,7 @@ use futures::FutureExt as _;
 pub(crate) use super::log::out_of_range;
 use super::{
     Replica, dense, excerpt,
-    log::{Cursor, Listing, Outcomes, PinLimits, Read, Selection, Watch, without},
+    log::{Cursor, Listing, Origin, Outcomes, PinLimits, Read, Selection, Watch, without},
     remote::RemoteReader,
 };
 pub use super::{
@@ -52,6 +52,9 @@ pub struct Reader {
     remote: RemoteReader,
     /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
+    listing: Listing,
+    /// Those of the last read, if `listing` asks for them.
+    origins: Vec<Origin>,
     watch: Watch,
     _guard: ReaderGuard,
 }
@@ -68,6 +71,8 @@ impl Reader {
             outcomes: Outcomes::default(),
             remote: RemoteReader::default(),
             history_bytes: 0,
+            listing: Listing::Runs,
+            origins: Vec::new(),
             watch: replica.log().watch(),
             // A follower learns each new commit index at once only while it has a registered reader.
             _guard: replica.group().register_reader(),
@@ -107,6 +112,18 @@ impl Reader {
     #[must_use]
     pub fn limited(self, limit: Option<NonZeroU32>) -> Self {
         Self { limit, ..self }
+    }
+
+    /// Makes [`Self::origin_of`] work.
+    #[must_use]
+    pub(super) fn listing_origins(self) -> Self {
+        Self { listing: Listing::RunsAndOrigins, ..self }
+    }
+
+    /// Where a batch of the last read is in the local log.
+    pub(super) fn origin_of(&self, base_offset: Offset) -> Option<Origin> {
+        let index = self.origins.binary_search_by_key(&base_offset, |origin| origin.base_offset).ok()?;
+        Some(self.origins[index])
     }
 
     /// Whether the reader has returned at least its limit of records. Those that a rewind has taken back don't count.
@@ -214,10 +231,11 @@ impl Reader {
 
         // `ReadUncommitted` is a deliberate bug for the simulator's self-test.
         let end = if planted(Bug::ReadUncommitted) { Offset::new(u64::MAX) } else { self.end() };
-        let selection = Selection { filter: self.filter.as_ref(), end, max_bytes, has_gaps, listing: Listing::Runs };
-        let Read { mut runs, transactional, next, history_bytes, .. } =
+        let selection = Selection { filter: self.filter.as_ref(), end, max_bytes, has_gaps, listing: self.listing };
+        let Read { mut runs, transactional, origins, next, history_bytes, .. } =
             self.replica.log().read(&mut self.cursor, selection).await?;
         self.history_bytes = history_bytes;
+        self.origins = origins;
         if !transactional.is_empty() && self.isolation != Isolation::Uncommitted {
             runs = Box::pin(self.isolate(runs, transactional)).await?;
         }

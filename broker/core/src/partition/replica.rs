@@ -16,6 +16,7 @@ use super::{
     PartitionKeys, PartitionSet, PublishBatch, Respond,
     compactor::Compactor,
     conditions::{OpenLookup, PreparedConditions},
+    due_index::PartitionSchedule,
     log::{OnMissing, PartitionLog},
     reader::{Reader, out_of_range},
     times::{self, TimedOffset, Wanted},
@@ -83,6 +84,11 @@ impl Replica {
         let message = "the topic has no key index";
         let index = self.set.key_index().ok_or_else(|| Refusal::new(Reason::NoKeyIndex, message))?;
         Ok(PartitionKeys::new(index, self.position))
+    }
+
+    /// The partition's index of due times, which starts with its first query.
+    pub fn due_index(&self) -> PartitionSchedule<'_> {
+        PartitionSchedule::new(self, self.position)
     }
 
     /// The topic's configuration.

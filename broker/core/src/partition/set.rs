@@ -34,6 +34,7 @@ use super::{
     Claims, Replica,
     compactor::{CompactionError, CompactionOptions, CompactionStats, Compactor, limit_to_uploaded},
     conditions::{KeyedWrite, OpenLookups, PreparedConditions},
+    due_index::DueIndexes,
     gate::PublishGate,
     inspect,
     key_expiry::LevelSource,
@@ -86,7 +87,7 @@ pub struct SetOptions {
     pub config_changed: bool,
     /// The store for a shared group's section index.
     pub store: Arc<dyn StateStore>,
-    /// The store for the key index, if the topic has one.
+    /// The store for the key index and the due indexes.
     pub key_store: Arc<KeyIndexStore>,
     /// The group's directory in the bucket.
     pub remote_dir: Dir,
@@ -125,6 +126,7 @@ pub struct PartitionSet {
     /// In the order of `partitions`.
     logs: Arc<[PartitionLog]>,
     key_index: Option<Arc<KeyIndex>>,
+    pub(super) due_indexes: DueIndexes,
     settings: RwLock<Settings>,
     compactor: Compactor,
     reclaimer: Reclaimer,
@@ -178,6 +180,7 @@ impl PartitionSet {
 
         let logs: Arc<[PartitionLog]> = PartitionLog::open_all(&group, &partitions, store, &tasks).into();
         let key_store = options.key_store;
+        let due_indexes = DueIndexes::new(key_store.clone(), disk.clone(), clock.clone(), partitions.len());
         let key_index = config.key_index.then(|| {
             let options = IndexOptions {
                 group: group.clone(),
@@ -194,6 +197,7 @@ impl PartitionSet {
             topic_partitions: options.topic_partitions,
             logs,
             key_index,
+            due_indexes,
             partitions,
             settings: RwLock::new(Settings::new(config, config_changed, clock.now())),
             compactor: Compactor::new(group.clone(), opener.unpacker().clone()),
@@ -310,9 +314,9 @@ impl PartitionSet {
         self.key_index().is_some_and(|index| !index.is_running())
     }
 
-    /// About how much of the disk the key index takes.
+    /// About how much of the disk the key index and the due indexes take.
     pub(crate) fn key_index_bytes(&self) -> u64 {
-        self.key_index().map_or(0, KeyIndex::size_bytes)
+        self.key_index().map_or(0, KeyIndex::size_bytes) + self.due_indexes.size_bytes()
     }
 
     /// Slows publishers while a running builder of the key index lags. Returns at once during a rebuild. Cancel safe.

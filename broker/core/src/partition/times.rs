@@ -230,7 +230,7 @@ impl TimeSearch<'_> {
 }
 
 fn batches_of(entry: StoredEntry) -> Result<Vec<Candidate>, Refusal> {
-    let StoredEntry { index, head, mut body } = entry;
+    let StoredEntry { index, head, mut body, .. } = entry;
     let head = EntryHead::decode(&head).ok().filter(|head| head.body_bytes() == body.len() as u64);
     let malformed = || Refusal::new(Reason::StorageCorrupt, format!("log entry {index} does not match its summary"));
     let EntryHead::Batches { epoch, batches, .. } = head.ok_or_else(malformed)? else { return Ok(Vec::new()) };

@@ -39,14 +39,14 @@ pub(super) fn server(broker: Arc<Broker>) -> KeysServer<KeysService> {
 }
 
 /// A request in progress.
-struct Call {
-    context: RequestContext,
+pub(super) struct Call {
+    pub(super) context: RequestContext,
     connection: Arc<TrackedConnection>,
     _request: Reservation,
 }
 
 /// The records of a response, until the transport counts the encoded message.
-struct Records<'a> {
+pub(super) struct Records<'a> {
     connection: &'a TrackedConnection,
     reservation: Reservation,
 }
@@ -62,7 +62,7 @@ impl ResponseMemory for Records<'_> {
 }
 
 impl Call {
-    fn admit<T: Message>(request: Request<T>) -> Result<(Self, T), Status> {
+    pub(super) fn admit<T: Message>(request: Request<T>) -> Result<(Self, T), Status> {
         let connection = tracked_connection(request.extensions())?;
         if connection.is_request_memory_full() {
             let message = "this node holds too many requests (`limits.unfinished_bytes`): send less at once";
@@ -74,13 +74,13 @@ impl Call {
         Ok((Self { context, connection, _request: reservation }, message))
     }
 
-    fn records(&self) -> Records<'_> {
+    pub(super) fn records(&self) -> Records<'_> {
         Records { connection: &self.connection, reservation: self.connection.reserve(PoolKind::Untaken, 0) }
     }
 
     /// Responds with the result of `read`. A large response needs a turn, and waiting for one with the response in hand
     /// would use the memory that turns limit. So without a free turn, `read` runs again once there is one.
-    async fn respond<T: Message, F: Future<Output = Result<T, Refusal>>>(
+    pub(super) async fn respond<T: Message, F: Future<Output = Result<T, Refusal>>>(
         &self,
         read: impl Fn() -> F,
     ) -> Result<Response<T>, Status> {

@@ -20,6 +20,7 @@ mod publish;
 mod queues;
 mod reflection;
 mod restores;
+mod schedule;
 pub mod seed;
 mod settings;
 mod subscribe;
@@ -87,6 +88,7 @@ pub fn serve_clients(
         .add_service(acls::server(broker.clone()))
         .add_service(groups)
         .add_service(keys::server(broker.clone()))
+        .add_service(schedule::server(broker.clone()))
         .add_service(canaries::server(broker.clone()))
         .add_service(group_offsets::server(broker.clone()))
         .add_service(kafka_groups::server(broker.clone()))

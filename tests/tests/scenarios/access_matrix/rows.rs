@@ -104,6 +104,7 @@ fn keys(fixture: &Fixture) -> Vec<Row> {
         "Keys/GetKeys", "subscribe k", v1::GetKeysRequest { topic_id: id(), keys: vec!["key".into()] };
         "Keys/GetKeys", "subscribe k", v1::GetKeysRequest { topic_id: id(), keys: vec!["key".into()], versions_only: true };
         "Keys/KeyHistory", "subscribe k", v1::KeyHistoryRequest { topic_id: id(), key: "key".into() };
+        "Schedule/DueRecords", "subscribe k", v1::DueRecordsRequest { topic_id: id() };
     }
 }
 

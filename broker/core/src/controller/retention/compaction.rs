@@ -47,6 +47,9 @@ impl CompactionController {
                     continue;
                 }
 
+                for partition in replica.replicas() {
+                    partition.due_index().prepare_for_compaction().await;
+                }
                 let earlier = failed.remove(&group).map(|(_, backoff)| backoff);
                 match replica.compact(&options, now_ms).await {
                     Ok(stats) => tracing::info!(%group, ?stats, "compacted"),

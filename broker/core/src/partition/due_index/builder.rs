@@ -9,10 +9,10 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::times::{self, KEY_EXPIRES_AT, Times};
+use busbar_delivery::{key_expiry, times::Times};
 use busbar_machine::partition::records::{OpenBatch, RawRecord};
 use busbar_planted::bound;
-use busbar_proto::{Offset, batch, compaction::KeyHash};
+use busbar_proto::{LogPosition, Offset, batch, compaction::KeyHash};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -20,11 +20,11 @@ use super::{
     DueIndex, Snapshot, State,
     counts::Counts,
     has_timers,
-    rows::{Change, Manifest, Row, Rows},
+    rows::{Change, Manifest, Row, Rows, Source},
 };
 use crate::partition::{
     Replica,
-    key_index::{Place, is_in_log},
+    key_index::is_in_log,
     log::Origin,
     reader::{Isolation, Reader},
 };
@@ -41,7 +41,7 @@ const MANIFEST_AGE: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 type Failure = Box<dyn Error + Send + Sync>;
-type Records = Vec<(Row, Option<Place>)>;
+type Records = Vec<(Row, Option<Source>)>;
 
 pub(super) struct Builder {
     replica: Arc<Replica>,
@@ -96,6 +96,10 @@ impl Builder {
         self.replica.due_index().index()
     }
 
+    fn applied(&self) -> LogPosition {
+        self.replica.group().machine().read().applied().unwrap_or_default()
+    }
+
     /// Continues from the stored manifest if the log confirms it, and otherwise deletes the stored rows.
     async fn load(&self, trusts_rows: bool) -> Result<Build, Failure> {
         let replica = &self.replica;
@@ -115,7 +119,7 @@ impl Builder {
 
         rows.delete_all().await?;
         *rows.counts.lock().await = Counts::of_no_rows();
-        let at = replica.group().machine().applied().at;
+        let at = self.applied();
         let (log_start, _) = replica.bounds();
         let covered = log_start..log_start;
         let manifest = Manifest { at, covered, records: 0, has_timers: has_timers(replica), has_caught_up: false };
@@ -197,7 +201,7 @@ impl Builder {
 
         // The position is taken after the read, so that it confirms all that was read. A checkpoint that was installed
         // meanwhile must not be hidden by it.
-        let at = self.replica.group().machine().applied().at;
+        let at = self.applied();
         if !build.manifest.fits(&self.replica) {
             return Ok(true);
         }
@@ -266,7 +270,7 @@ impl Builder {
         build.manifest = next;
         self.announce(build);
         if has_changes {
-            index.changes.send_modify(|count| *count += 1);
+            self.replica.due_index().shared().changes.send_modify(|count| *count += 1);
         }
         Ok(())
     }
@@ -288,7 +292,8 @@ impl Builder {
         let state = &self.index().state;
         let is_new = state.send_if_modified(|it| it.failure.replace(failure.clone()).as_ref() != Some(&failure));
         if is_new {
-            let (group, partition) = (self.replica.group_id(), self.replica.partition());
+            let group = self.replica.group_id();
+            let partition = self.replica.partition();
             tracing::warn!(%group, %partition, failure, "can't extend the index of due times; retrying");
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -322,7 +327,7 @@ fn records_of(open: &OpenBatch, stored: &Bytes, origin: Option<Origin>, from: Of
         let expires_ms = key.and_then(|_| key_expiry_ms(&record));
         let row = Row { offset: record.offset, due_ms: due_ms(&record), expires_ms, key };
         if row.has_time() {
-            records.push((row, origin.and_then(|origin| Place::within(&record, stored, origin))));
+            records.push((row, origin.and_then(|origin| Source::of(&record, open.header(), stored, origin))));
         } else if key.is_some() {
             records.push((row, None));
         }
@@ -337,7 +342,7 @@ pub(super) fn due_ms(record: &RawRecord<'_>) -> Option<i64> {
 
 /// The time is below `i64::MAX`, as due times are, so that a position can follow all rows.
 fn key_expiry_ms(record: &RawRecord<'_>) -> Option<i64> {
-    let expires_ms = record.header(KEY_EXPIRES_AT).filter(|_| !record.is_tombstone).and_then(times::parse)?;
+    let expires_ms = key_expiry::expiry_ms(|name| record.header(name)).filter(|_| !record.is_tombstone)?;
     Some(expires_ms.min(i64::MAX - 1))
 }
 

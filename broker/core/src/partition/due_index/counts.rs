@@ -93,7 +93,12 @@ impl Counts {
     }
 
     /// Like [`Self::count`], for spans of whole blocks.
-    fn count_blocks(&self, rows: &Rows, store: &dyn StateStore, spans: &[Span]) -> Result<Vec<Option<u64>>, StateError> {
+    fn count_blocks(
+        &self,
+        rows: &Rows,
+        store: &dyn StateStore,
+        spans: &[Span],
+    ) -> Result<Vec<Option<u64>>, StateError> {
         let sum = |span: &Span| -> u64 {
             self.blocks.range(block_of(span.offsets.start)..block_of(span.offsets.end)).map(|(_, count)| count).sum()
         };

@@ -5,7 +5,7 @@
 //!   committed records, also from the bucket ─▶ builder ─▶ rows and a manifest, in the store of the key indexes
 //! ```
 //! The index is derived from the log, and starts with its first query. An index that is lost or damaged, or that the log
-//! does not confirm, is built again. A node of feature level 14 would not erase the rows, so callers check the level.
+//! does not confirm, is built again.
 //!
 //! Invariant: a missing row never means a lost record. The manifest states which offsets the rows cover, and no result
 //! says anything about others.
@@ -40,7 +40,7 @@ pub use self::{
     query::{DuePage, DuePosition, DueQuery, DueRange, DueRow, ExpiryPage, Remaining},
     survey::Survey,
 };
-use super::{KeyIndexStore, Replica};
+use super::{KeyIndexStore, PartitionSet, Replica};
 use crate::{admission::disk_space::DiskSpace, env::Clock};
 
 /// How long a query waits for the builder.
@@ -52,13 +52,21 @@ pub(super) struct DueIndexes {
     store: Arc<KeyIndexStore>,
     disk: Arc<DiskSpace>,
     clock: Arc<dyn Clock>,
+    /// Counts the writes that have added or deleted rows.
+    changes: watch::Sender<u64>,
     /// By the partition's position in its group.
     indexes: Box<[OnceLock<Box<DueIndex>>]>,
 }
 
 impl DueIndexes {
     pub(super) fn new(store: Arc<KeyIndexStore>, disk: Arc<DiskSpace>, clock: Arc<dyn Clock>, count: usize) -> Self {
-        Self { store, disk, clock, indexes: (0..count).map(|_| OnceLock::new()).collect() }
+        Self {
+            store,
+            disk,
+            clock,
+            changes: watch::Sender::new(0),
+            indexes: (0..count).map(|_| OnceLock::new()).collect(),
+        }
     }
 
     /// The size of the rows at each index's last [`PartitionSchedule::maintain`].
@@ -67,13 +75,18 @@ impl DueIndexes {
     }
 }
 
+impl PartitionSet {
+    /// How many of the due indexes are being built, or are stuck.
+    pub(crate) fn unavailable_due_indexes(&self) -> usize {
+        self.due_indexes.indexes.iter().filter_map(OnceLock::get).filter(|index| index.is_unavailable()).count()
+    }
+}
+
 /// What a partition's builder and its queries share.
 #[derive(Default)]
 struct DueIndex {
     is_started: AtomicBool,
     state: watch::Sender<State>,
-    /// Counts the writes that have added or deleted rows.
-    changes: watch::Sender<u64>,
     /// Tells the builder that a query waits for it.
     wanted: Notify,
     /// Whether rows were deleted since the last erasure.
@@ -83,6 +96,15 @@ struct DueIndex {
     size_bytes: AtomicU64,
     /// Until the index starts: offsets that are known to have no waiting record.
     probed: Mutex<Ranges>,
+}
+
+impl DueIndex {
+    /// Whether the index has started, and is being built or is stuck.
+    fn is_unavailable(&self) -> bool {
+        let state = self.state.borrow();
+        let has_caught_up = state.loaded.as_ref().is_some_and(|loaded| loaded.manifest.has_caught_up);
+        self.is_started.load(Relaxed) && (state.failure.is_some() || !has_caught_up)
+    }
 }
 
 #[derive(Default)]
@@ -113,12 +135,12 @@ impl<'a> PartitionSchedule<'a> {
         Self { replica, position }
     }
 
-    /// Changes whenever rows were added or deleted. It does not start the index.
+    /// Changes whenever rows were added or deleted in any partition of the Raft group. It does not start the index.
     pub fn changes(self) -> watch::Receiver<u64> {
-        self.index().changes.subscribe()
+        self.shared().changes.subscribe()
     }
 
-    /// Waits until a compacted topic's key index has met a scheduled record or a key that expires. Cancel safe.
+    /// Waits until the Raft group's key index, in a compacted topic, has met a scheduled record or a key that expires. Cancel safe.
     pub async fn wait_until_needed(self) {
         match self.replica.set().key_index() {
             Some(index) => index.wait_for_timed_record().await,
@@ -140,14 +162,6 @@ impl<'a> PartitionSchedule<'a> {
         }
     }
 
-    /// Whether the index has started, and is being loaded or is stuck.
-    pub(crate) fn is_unavailable(self) -> bool {
-        self.is_started() && {
-            let state = self.index().state.borrow();
-            state.failure.is_some() || !state.loaded.as_ref().is_some_and(|loaded| loaded.manifest.has_caught_up)
-        }
-    }
-
     /// Starts the index, measures its rows, and repeats a sweep that has failed. Cancel safe.
     pub(crate) async fn maintain(self) -> Result<(), Refusal> {
         self.start();
@@ -155,7 +169,7 @@ impl<'a> PartitionSchedule<'a> {
         let loaded = index.state.borrow().loaded.clone();
         let Some(Snapshot { rows, .. }) = loaded else { return Ok(()) };
         index.size_bytes.store(rows.size_bytes().await.map_err(unavailable)?, Relaxed);
-        if index.is_sweep_owed.load(Relaxed) && !self.is_unavailable() { self.sweep().await } else { Ok(()) }
+        if index.is_sweep_owed.load(Relaxed) && !index.is_unavailable() { self.sweep().await } else { Ok(()) }
     }
 
     /// Waits until the rows of all deleted and replaced records are deleted. They leave the disk with
@@ -175,7 +189,7 @@ impl<'a> PartitionSchedule<'a> {
 
     /// Gives a running builder a moment to read the tombstones that compaction is about to remove. A timer whose
     /// tombstone it misses is still never delivered, but counts as waiting until its time. Cancel safe.
-    pub(super) async fn prepare_for_compaction(self) {
+    pub(crate) async fn prepare_for_compaction(self) {
         if self.is_started() && has_timers(self.replica) {
             drop(self.caught_up().await);
         }
@@ -214,7 +228,11 @@ impl<'a> PartitionSchedule<'a> {
     /// Fails if a rebuild may have deleted rows while they were read.
     fn confirm(self, snapshot: &Snapshot) -> Result<(), Refusal> {
         let is_same = self.index().state.borrow().loaded.as_ref().is_some_and(|now| now.rows.is_same(&snapshot.rows));
-        if is_same && snapshot.manifest.fits(self.replica) { Ok(()) } else { Err(unavailable("it is being built again")) }
+        if is_same && snapshot.manifest.fits(self.replica) {
+            Ok(())
+        } else {
+            Err(unavailable("it is being built again"))
+        }
     }
 
     fn why_behind(self) -> Refusal {
@@ -222,7 +240,7 @@ impl<'a> PartitionSchedule<'a> {
     }
 
     fn shared(self) -> &'a DueIndexes {
-        self.replica.set().due_indexes()
+        &self.replica.set().due_indexes
     }
 
     fn index(self) -> &'a DueIndex {

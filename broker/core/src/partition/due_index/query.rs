@@ -6,16 +6,16 @@
 use std::ops::Range;
 
 use busbar_planted::{Bug, bound, planted};
-use busbar_proto::{Offset, Refusal};
+use busbar_proto::{Offset, Refusal, batch::ProducerState};
 
 use super::{
     PartitionSchedule, Snapshot,
-    rows::{Order, Rows},
+    rows::{Order, Rows, Source},
     unavailable,
 };
 use crate::{
     env::{StateError, StateStore},
-    partition::key_index::{Located, Place},
+    partition::key_index::Located,
 };
 
 /// The most due rows of other offsets that one query passes.
@@ -83,6 +83,8 @@ pub struct DueRow {
     pub due_ms: i64,
     /// Where the record is.
     pub record: Located,
+    /// Known only for a record with a place.
+    pub(super) producer: ProducerState,
 }
 
 impl DueRow {
@@ -91,8 +93,10 @@ impl DueRow {
         DuePosition { due_ms: self.due_ms, offset: self.record.offset }
     }
 
-    fn of(position: DuePosition, place: &[u8]) -> Self {
-        Self { due_ms: position.due_ms, record: Located { offset: position.offset, place: Place::decode(place) } }
+    fn of(position: DuePosition, source: &[u8]) -> Self {
+        let source = Source::decode(source);
+        let record = Located { offset: position.offset, place: source.map(|source| source.place) };
+        Self { due_ms: position.due_ms, record, producer: source.map_or(ProducerState::NONE, |source| source.producer) }
     }
 }
 
@@ -203,11 +207,11 @@ impl PartitionSchedule<'_> {
         let snapshot = self.wait_until(move |covered| covered.start >= log_start && covered.end >= last_stable).await?;
         let scan = snapshot.rows.read(move |rows, store| {
             let mut page = ExpiryPage { rows: Vec::new(), next: None };
-            rows.visit_times(store, Order::Expiry, from..DuePosition::END, |position, place| {
+            rows.visit_times(store, Order::Expiry, from..DuePosition::END, |position, source| {
                 if position.due_ms > until_ms || page.rows.len() >= limit {
                     page.next = Some(position);
                 } else if position.offset >= log_start {
-                    page.rows.push(DueRow::of(position, place));
+                    page.rows.push(DueRow::of(position, source));
                 }
                 page.next.is_none()
             })?;
@@ -224,11 +228,12 @@ impl PartitionSchedule<'_> {
         // Any later record may replace a timer.
         let last = ranges.last().filter(|_| !super::has_timers(self.replica));
         let wanted_end = last.map_or(last_stable, |last| last.end.min(last_stable));
-        let snapshot = self.wait_until(move |covered| covered.end >= wanted_end).await?;
+        // `TrustPartialDueIndex` is a deliberate bug for the simulator's self-test.
+        let is_trusted = planted(Bug::TrustPartialDueIndex);
+        let snapshot = self.wait_until(move |covered| is_trusted || covered.end >= wanted_end).await?;
 
         let (log_start, _) = self.replica.bounds();
-        // `TrustPartialDueIndex` is a deliberate bug for the simulator's self-test.
-        let end = if planted(Bug::TrustPartialDueIndex) { last_stable } else { snapshot.manifest.covered.end };
+        let end = if is_trusted { last_stable } else { snapshot.manifest.covered.end };
         let first = ranges.first().map_or(wanted_end, |first| first.start.max(log_start));
         if end <= first && end < wanted_end {
             return Err(self.why_behind());
@@ -256,12 +261,12 @@ pub(super) fn scan_due(
     let mut found = Vec::new();
     let mut next = None;
     let mut passed = 0;
-    rows.visit_times(store, Order::Due, from.unwrap_or(DuePosition::END)..DuePosition::END, |position, place| {
+    rows.visit_times(store, Order::Due, from.unwrap_or(DuePosition::END)..DuePosition::END, |position, source| {
         let is_due = position.due_ms <= until_ms;
         let waits = span_at(spans, position.offset).is_some_and(|index| position >= spans[index].from);
         let passed_max = if is_due { bound(PASSED_ROWS_MAX, 8) } else { bound(PASSED_FUTURE_ROWS_MAX, 2) };
         if waits && is_due && found.len() < limit {
-            found.push(DueRow::of(position, place));
+            found.push(DueRow::of(position, source));
         } else if waits || passed >= passed_max {
             next = Some(position);
         } else {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::partition::records::OpenBatch;
+use busbar_machine::partition::records::{OpenBatch, with_producer};
 use busbar_proto::{Offset, Reason, Refusal, batch, limits::KEY_RESPONSE_BYTES_TARGET};
 
 use super::{DueRow, PartitionSchedule};
@@ -58,8 +58,13 @@ impl PartitionSchedule<'_> {
                 break;
             }
         }
-        let records = read_places(self.replica.group().log(), places).await;
-        records.into_iter().map(|(offset, record)| (offset, Some(record))).collect()
+
+        let mut records: BTreeMap<_, _> = read_places(self.replica.group().log(), places).await.into_iter().collect();
+        let restored = rows.iter().filter_map(|row| {
+            let SingleRecord { key, batch } = records.remove(&row.record.offset)?;
+            Some((row.record.offset, Some(SingleRecord { key, batch: with_producer(&batch, row.producer)? })))
+        });
+        restored.collect()
     }
 
     /// Looks for the record at `offset`. Other `pending` records of its batch are kept while they fit `spare_bytes`, so
@@ -85,7 +90,8 @@ impl PartitionSchedule<'_> {
             Err(refusal) => return Err(refusal),
         };
 
-        let corrupt = |why: String| Refusal::new(Reason::StorageCorrupt, format!("the batch at offset {offset}: {why}"));
+        let corrupt =
+            |why: String| Refusal::new(Reason::StorageCorrupt, format!("the batch at offset {offset}: {why}"));
         let batches: Result<Vec<_>, _> = runs.into_iter().flat_map(|run| batch::split(run.batches)).collect();
         let batches = batches.map_err(|error| corrupt(error.to_string()))?;
         let own = batches.into_iter().find(|(header, _)| (header.base_offset..header.next_offset()).contains(&offset));

@@ -1,8 +1,8 @@
 //! The stored rows of one partition's due index. All numbers are big-endian.
 //!
 //! ```text
-//!   't' group partition 'd' due offset        [place]                     a scheduled record, by its time
-//!   't' group partition 'x' expiry offset     [place]                     a key that expires, by its time
+//!   't' group partition 'd' due offset        [source]                    a scheduled record, by its time
+//!   't' group partition 'x' expiry offset     [source]                    a key that expires, by its time
 //!   't' group partition 'o' offset            offset due expiry [hash]    either of them, by its offset
 //!   't' group partition 'k' hash              the same                    the same by its key, in a topic with timers
 //!   't' group partition 'm'                   the manifest, which is written atomically with its rows
@@ -16,7 +16,11 @@ use std::{
     sync::Arc,
 };
 
-use busbar_proto::{GroupId, LogPosition, Offset};
+use busbar_machine::partition::records::RawRecord;
+use busbar_proto::{
+    GroupId, LogPosition, Offset, ProducerEpoch, ProducerId, Sequence,
+    batch::{BatchHeader, ProducerState},
+};
 use tokio::sync::Mutex;
 
 use super::{DuePosition, counts::Counts, has_timers};
@@ -25,6 +29,7 @@ use crate::{
     partition::{
         Replica,
         key_index::{DELETED, DUE_ROW, HAS_DUE_INDEX, OpenStore, Place, group_key},
+        log::Origin,
     },
 };
 
@@ -78,7 +83,51 @@ impl Row {
         let (expiry, rest) = rest.split_first_chunk::<8>()?;
         let key = if rest.is_empty() { None } else { Some(u128::from_be_bytes(rest.try_into().ok()?)) };
         let time = |bytes: &[u8; 8]| Some(i64::from_be_bytes(*bytes)).filter(|time_ms| *time_ms != NO_TIME);
-        Some(Self { offset: Offset::new(u64::from_be_bytes(*offset)), due_ms: time(due), expires_ms: time(expiry), key })
+        Some(Self {
+            offset: Offset::new(u64::from_be_bytes(*offset)),
+            due_ms: time(due),
+            expires_ms: time(expiry),
+            key,
+        })
+    }
+}
+
+/// What it takes to read a record without its batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Source {
+    pub(super) place: Place,
+    /// With the record's own sequence. A consumer may tell duplicates by it.
+    pub(super) producer: ProducerState,
+}
+
+impl Source {
+    /// `None` if the record of the `stored` batch is compressed or large.
+    pub(super) fn of(record: &RawRecord<'_>, header: &BatchHeader, stored: &[u8], origin: Origin) -> Option<Self> {
+        let place = Place::within(record, stored, origin)?;
+        if !header.is_idempotent() {
+            return Some(Self { place, producer: ProducerState::NONE });
+        }
+        let sequence = header.base_sequence.advance(record.offset.distance_from(header.base_offset) as u32);
+        Some(Self { place, producer: ProducerState { id: header.producer_id, epoch: header.producer_epoch, sequence } })
+    }
+
+    fn encode(self, out: &mut Vec<u8>) {
+        out.extend(self.producer.id.get().to_be_bytes());
+        out.extend(self.producer.epoch.get().to_be_bytes());
+        out.extend(self.producer.sequence.get().to_be_bytes());
+        self.place.encode(out);
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let (id, rest) = value.split_first_chunk::<8>()?;
+        let (epoch, rest) = rest.split_first_chunk::<2>()?;
+        let (sequence, place) = rest.split_first_chunk::<4>()?;
+        let producer = ProducerState {
+            id: ProducerId::new(i64::from_be_bytes(*id)),
+            epoch: ProducerEpoch::new(i16::from_be_bytes(*epoch)),
+            sequence: Sequence::new(i32::from_be_bytes(*sequence)),
+        };
+        Some(Self { place: Place::decode(place)?, producer })
     }
 }
 
@@ -133,7 +182,7 @@ impl Manifest {
 /// The records that get rows, and those that lose them.
 #[derive(Default)]
 pub(super) struct Change {
-    pub(super) added: Vec<(Row, Option<Place>)>,
+    pub(super) added: Vec<(Row, Option<Source>)>,
     pub(super) deleted: Vec<Row>,
 }
 
@@ -186,7 +235,7 @@ impl Rows {
         let mut counts = self.counts.clone().lock_owned().await;
         let permit = self.store.write_permit().await;
         let write = self.store.write(permit, move |store| {
-            puts.extend(change.added.iter().flat_map(|(row, place)| this.pairs(row, *place)));
+            puts.extend(change.added.iter().flat_map(|(row, source)| this.pairs(row, *source)));
             // RocksDB takes sorted writes much faster.
             puts.sort_unstable();
             let deleted = change.deleted.iter().flat_map(|row| this.pairs(row, None));
@@ -225,7 +274,7 @@ impl Rows {
     pub(super) fn change_for(
         &self,
         store: &dyn StateStore,
-        records: Vec<(Row, Option<Place>)>,
+        records: Vec<(Row, Option<Source>)>,
         has_rows: bool,
     ) -> Result<Change, StateError> {
         let last: BTreeMap<u128, Offset> = records.iter().filter_map(|(row, _)| Some((row.key?, row.offset))).collect();
@@ -262,7 +311,7 @@ impl Rows {
     }
 
     /// Visits the records within `positions` in their order, until the visitor returns false. The visitor also gets
-    /// each record's encoded place, which is empty if it has none.
+    /// each record's encoded [`Source`], which is empty if it has none.
     pub(super) fn visit_times(
         &self,
         store: &dyn StateStore,
@@ -312,17 +361,17 @@ impl Rows {
     }
 
     /// All rows of a record.
-    fn pairs(&self, row: &Row, place: Option<Place>) -> Vec<Pair> {
-        let mut encoded_place = Vec::new();
-        if let Some(place) = place {
-            place.encode(&mut encoded_place);
+    fn pairs(&self, row: &Row, source: Option<Source>) -> Vec<Pair> {
+        let mut encoded_source = Vec::new();
+        if let Some(source) = source {
+            source.encode(&mut encoded_source);
         }
 
         let mut pairs = vec![(self.offset_key(row.offset), row.encode())];
         pairs.extend(row.key.map(|hash| (self.key(BY_KEY, &hash.to_be_bytes()), row.encode())));
         for (order, time_ms) in [(Order::Due, row.due_ms), (Order::Expiry, row.expires_ms)] {
             let position = time_ms.map(|due_ms| DuePosition { due_ms, offset: row.offset });
-            pairs.extend(position.map(|position| (self.time_key(order, position), encoded_place.clone())));
+            pairs.extend(position.map(|position| (self.time_key(order, position), encoded_source.clone())));
         }
         pairs
     }

@@ -150,11 +150,13 @@ impl PartitionSchedule<'_> {
 
 /// The ranges, and the parts as ranges in which the records wait that are not due, in order and disjoint.
 fn all_ranges(ranges: &[DueRange], parts: &Ranges, now_ms: i64) -> Vec<DueRange> {
-    // A range can span a part, such as a record that waits for a retry. The range then tells which records wait.
-    let spanned: Ranges = ranges.iter().map(|range| (range.start, range.end)).collect();
     let due_ms = now_ms.saturating_add(1);
-    let mut all: Vec<DueRange> = parts.without(&spanned).iter().map(|(start, end)| DueRange { start, end, due_ms }).collect();
-    all.extend(ranges);
+    let mut all: Vec<DueRange> = parts.iter().map(|(start, end)| DueRange { start, end, due_ms }).collect();
+    // A range can span a part, such as a record that waits for a retry. None of the range's own records is in a part.
+    for range in ranges {
+        let whole: Ranges = [(range.start, range.end)].into_iter().collect();
+        all.extend(whole.without(parts).iter().map(|(start, end)| DueRange { start, end, ..*range }));
+    }
     all.sort_unstable_by_key(|range| range.start);
     all
 }

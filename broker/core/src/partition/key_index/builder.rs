@@ -14,15 +14,15 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::{
-    KeyIndex, Progress, applied_end,
+    KeyIndex, Progress, applied_end, is_in_log,
     place::Place,
-    rows::{Key, Manifest, Row, Rows},
+    rows::{HAS_DUE_INDEX, Key, Manifest, Row, Rows},
     tail::SHORT_CHUNK_ROWS,
 };
 use crate::{
     admission::disk_space::DiskSpace,
     partition::{
-        BatchOpener,
+        BatchOpener, due_index,
         log::{self, entry},
     },
     raft::adapter::convert,
@@ -118,6 +118,9 @@ impl Builder {
             }
         }
 
+        let has_timed_record = rows.store.has_mark(HAS_DUE_INDEX, group.id()).await?;
+        self.index.has_timed_record.send_replace(has_timed_record);
+
         let empty = Manifest { ends: vec![Offset::ZERO; logs.len()], ..Manifest::default() };
         let manifest = stored.filter(|_| is_confirmed).unwrap_or(empty);
         let loaded =
@@ -134,25 +137,12 @@ impl Builder {
         Ok(rows)
     }
 
-    /// Whether the manifest is of this log. After a crash it may name an entry that is stored but not applied again yet.
-    /// This waits for that entry, because a rebuild takes much longer.
+    /// Whether the manifest is of this log.
     async fn is_confirmed(&self, manifest: &Manifest) -> bool {
         let group = &self.index.group;
         let Some(at) = manifest.at else { return false };
-        let mut applied = group.machine().watch();
-        loop {
-            applied.mark_unchanged();
-            let is_applied = applied_end(&group.machine().read()) > at.index;
-            if !group.log().term_of(at.index.get()).await.is_ok_and(|term| term == at.term.get()) {
-                return false;
-            }
-            if is_applied {
-                return self.fits(manifest, &group.machine().read());
-            }
-            if applied.changed().await.is_err() {
-                return false;
-            }
-        }
+        let is_known = is_in_log(group, at).await;
+        is_known && self.fits(manifest, &group.machine().read())
     }
 
     /// Whether the index is not ahead of the applied state, nor so old that compaction has removed tombstones after it.
@@ -291,9 +281,18 @@ impl Builder {
         for Batch { partition, summary, bytes } in batches.iter().filter(|batch| !batch.bytes.is_empty()) {
             let partition = *partition as u32;
             let entry = entry.clone();
-            let opened = self.opener.open(bytes.clone(), move |open| rows_of(open, &entry, partition)).await;
+            let seeks_times = *self.index.is_compacted.borrow() && !*self.index.has_timed_record.borrow();
+            let read = move |open: &OpenBatch| {
+                let has_time = seeks_times && open.records().any(|record| due_index::has_time(&record));
+                (rows_of(open, &entry, partition), has_time)
+            };
+            let opened = self.opener.open(bytes.clone(), read).await;
             let rows = opened.map_err(|refusal| refusal.to_string())?;
-            let rows = rows.map_err(|error| format!("the batch at offset {}: {error}", summary.base_offset))?;
+            let (rows, has_time) =
+                rows.map_err(|error| format!("the batch at offset {}: {error}", summary.base_offset))?;
+            if has_time {
+                self.note_timed_record().await?;
+            }
             for rows in rows.chunks(SHORT_CHUNK_ROWS) {
                 self.wait_for_room().await;
                 tail.write().extend(rows);
@@ -306,6 +305,14 @@ impl Builder {
             manifest.mark = manifest.mark.saturating_add(summary.record_count.into());
         }
         manifest.next = at.index.next();
+        Ok(())
+    }
+
+    /// The mark is stored before the record's row, because a resumed index does not see the record again.
+    async fn note_timed_record(&self) -> Result<(), Failure> {
+        let rows = self.index.tail.read().stored.clone().ok_or("the index is not loaded")?;
+        rows.store.mark(HAS_DUE_INDEX, rows.group).await?;
+        self.index.has_timed_record.send_replace(true);
         Ok(())
     }
 

@@ -27,7 +27,7 @@ use std::{
 
 use busbar_machine::partition::SetMachine;
 use busbar_planted::bound;
-use busbar_proto::{LogIndex, Reason, Refusal};
+use busbar_proto::{LogIndex, LogPosition, Reason, Refusal};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
@@ -37,6 +37,11 @@ pub use self::{
     lookup::{LastValue, Lookup, PartitionKeys},
     place::{Located, Place},
     store::KeyIndexStore,
+};
+pub(super) use self::{
+    place::read as read_places,
+    rows::{DELETED, DUE_ROW, HAS_DUE_INDEX, group_key},
+    store::OpenStore,
 };
 use super::{BatchOpener, log::PartitionLog};
 use crate::{admission::disk_space::DiskSpace, env::Tasks, raft::Group};
@@ -97,6 +102,8 @@ pub(crate) struct KeyIndex {
     is_compacted: watch::Sender<bool>,
     tail: RwLock<Tail>,
     progress: watch::Sender<Progress>,
+    /// Whether the store says that the group needs a due index, because a record of a compacted topic has a time.
+    has_timed_record: watch::Sender<bool>,
     /// Tells the builder to store the tail.
     store_wanted: Notify,
     /// Whether an erasure waits for a sweep.
@@ -118,6 +125,7 @@ impl KeyIndex {
             store,
             is_compacted: watch::Sender::new(is_compacted),
             progress: watch::Sender::default(),
+            has_timed_record: watch::Sender::new(false),
             store_wanted: Notify::new(),
             is_sweep_owed: AtomicBool::new(false),
             size_bytes: AtomicU64::new(0),
@@ -144,6 +152,12 @@ impl KeyIndex {
     /// The size of the rows at the last [`Self::maintain`].
     pub(crate) fn size_bytes(&self) -> u64 {
         self.size_bytes.load(Relaxed)
+    }
+
+    /// Waits until a record of a compacted topic is scheduled, or its key expires. Cancel safe.
+    pub(super) async fn wait_for_timed_record(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.has_timed_record.subscribe().wait_for(|has_record| *has_record).await.map(drop);
     }
 
     /// The first entry that is not in the store.
@@ -202,6 +216,25 @@ impl KeyIndex {
         }
         let otherwise = if progress.has_caught_up { "it is behind the log" } else { "it is being built" };
         Err(unavailable(progress.any_failure().unwrap_or(otherwise)))
+    }
+}
+
+/// Whether the log has this entry, and has applied it. After a crash an index may name an entry that is stored but not
+/// applied again yet. This waits for that entry, because a rebuild takes much longer.
+pub(super) async fn is_in_log(group: &Group<SetMachine>, at: LogPosition) -> bool {
+    let mut applied = group.machine().watch();
+    loop {
+        applied.mark_unchanged();
+        let is_applied = applied_end(&group.machine().read()) > at.index;
+        if !group.log().term_of(at.index.get()).await.is_ok_and(|term| term == at.term.get()) {
+            return false;
+        }
+        if is_applied {
+            return true;
+        }
+        if applied.changed().await.is_err() {
+            return false;
+        }
     }
 }
 

@@ -12,6 +12,8 @@ use busbar_storage::{Entry, GroupLog, Part, ReaderState, Residency};
 use bytes::Bytes;
 use twox_hash::XxHash64;
 
+use crate::partition::log::Origin;
+
 /// Where a record's key, value and headers are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
@@ -44,12 +46,21 @@ impl Place {
     /// The place of a record from one of the entry's batches. Decompressed records are not in the entry's memory, and
     /// so have none.
     pub(super) fn of(record: &RawRecord<'_>, entry: &Entry) -> Option<Self> {
+        Self::in_part(record, &entry.payload, entry.index, 0)
+    }
+
+    /// The place of a record from a batch that was read at `origin`.
+    pub(in crate::partition) fn within(record: &RawRecord<'_>, batch: &[u8], origin: Origin) -> Option<Self> {
+        Self::in_part(record, batch, origin.entry.get(), origin.start)
+    }
+
+    /// `part` begins at `part_start` of the entry's payload.
+    fn in_part(record: &RawRecord<'_>, part: &[u8], entry: u64, part_start: usize) -> Option<Self> {
         let content = record.content();
-        let start = content.as_ptr().addr().checked_sub(entry.payload.as_ptr().addr());
-        let start = start.filter(|start| *start < entry.payload.len())?;
+        let start = content.as_ptr().addr().checked_sub(part.as_ptr().addr()).filter(|start| *start < part.len())?;
         Some(Self {
-            entry: entry.index,
-            start: start.try_into().ok()?,
+            entry,
+            start: (part_start + start).try_into().ok()?,
             len: NonZeroU16::new(content.len().try_into().ok()?)?,
             checksum: checksum(content),
             timestamp_ms: record.timestamp_ms,
@@ -61,14 +72,14 @@ impl Place {
         self.len.get().into()
     }
 
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
+    pub(in crate::partition) fn encode(self, out: &mut Vec<u8>) {
         let time = varint::zigzag(self.timestamp_ms);
         for number in [self.entry, self.start.into(), self.len.get().into(), self.checksum.into(), time] {
             varint::put_unsigned(out, number);
         }
     }
 
-    pub(super) fn decode(mut bytes: &[u8]) -> Option<Self> {
+    pub(in crate::partition) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut next = || {
             let (number, taken) = varint::get_unsigned(bytes).ok()?;
             bytes = &bytes[taken..];
@@ -98,7 +109,7 @@ impl Place {
 
 /// The records that are still at their places. The caller reads the others from their entries, which also reports and
 /// repairs any failure of the log. Cancel safe.
-pub(super) async fn read(log: &GroupLog, places: BTreeMap<Offset, Place>) -> Vec<(Offset, SingleRecord)> {
+pub(in crate::partition) async fn read(log: &GroupLog, places: BTreeMap<Offset, Place>) -> Vec<(Offset, SingleRecord)> {
     let parts = places.values().map(Place::part).collect();
     let open = move |contents: Vec<Bytes>| -> Vec<(Offset, SingleRecord)> {
         let read = places.into_iter().zip(contents);

@@ -28,8 +28,12 @@ use crate::env::{
 
 const RECORD: u8 = b'r';
 pub(super) const MANIFEST: u8 = b'm';
-pub(super) const DELETED: u8 = b'd';
+pub(in crate::partition) const DELETED: u8 = b'd';
 pub(super) const ERASING: u8 = b'e';
+/// The rows of the group's due indexes.
+pub(in crate::partition) const DUE_ROW: u8 = b't';
+/// The group has a due index, or needs one.
+pub(in crate::partition) const HAS_DUE_INDEX: u8 = b's';
 /// An index with another format is built again.
 const FORMAT: u64 = 1;
 const VALUE: u8 = 0;
@@ -234,9 +238,7 @@ impl Rows {
 
     /// Has the next erasure rewrite the rows.
     pub(super) async fn note_deletion(&self) -> Result<(), StateError> {
-        let key = group_key(DELETED, self.group);
-        let permit = self.store.write_permit().await;
-        self.store.write(permit, move |store| store.put(&key, &[])).await
+        self.store.mark(DELETED, self.group).await
     }
 
     pub(super) async fn size_bytes(&self) -> Result<u64, StateError> {
@@ -298,7 +300,7 @@ fn decode(key: &[u8], value: &[u8]) -> Option<(usize, Found)> {
     Some((partition, Found { offset: Offset::new(offset), is_tombstone: kind == TOMBSTONE, expires_ms, place }))
 }
 
-pub(super) fn group_key(kind: u8, group: GroupId) -> Vec<u8> {
+pub(in crate::partition) fn group_key(kind: u8, group: GroupId) -> Vec<u8> {
     [&[kind][..], &group.get().to_be_bytes()].concat()
 }
 
@@ -318,6 +320,22 @@ pub(super) fn records_of(group: GroupId, first_bytes: RangeInclusive<u8>) -> Ran
     let start = group_key(RECORD, group);
     let rest = [u8::MAX; KEY_BYTES - GROUP_BYTES - 1];
     [&start[..], &[*first_bytes.start()]].concat()..=[&start[..], &[*first_bytes.end()], &rest].concat()
+}
+
+/// The rows of a group's due indexes. Each has a partition's position next, which is far below `u32::MAX`.
+pub(super) fn due_rows_of(group: GroupId) -> RangeInclusive<Vec<u8>> {
+    let start = group_key(DUE_ROW, group);
+    let end = [&start[..], &[u8::MAX]].concat();
+    start..=end
+}
+
+/// Deletes a group's due indexes. Blocks.
+pub(super) fn delete_due_indexes(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
+    let mark = group_key(HAS_DUE_INDEX, group);
+    if store.get(&mark)?.is_none() {
+        return Ok(());
+    }
+    store.write(&[(group_key(DELETED, group), Vec::new())], &[due_rows_of(group), mark.clone()..=mark])
 }
 
 /// Deletes a group's rows and manifest. Blocks.

@@ -1,5 +1,5 @@
-//! The store that the key indexes of a node share. It is opened when the first one needs it. A store that can't be
-//! opened, is damaged or refuses writes is replaced by an empty one, and the indexes are built again.
+//! The store that the key indexes and due indexes of a node share. It is opened when the first one needs it. A store
+//! that can't be opened, is damaged or refuses writes is replaced by an empty one, and the indexes are built again.
 //!
 //! Invariant: writes take effect in the order of their permits, even if their callers are cancelled. So no late write
 //! brings back a part of an index that was deleted.
@@ -17,17 +17,17 @@ use parking_lot::RwLock;
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
-use super::rows::{self, DELETED, ERASING, MANIFEST};
+use super::rows::{self, DELETED, ERASING, HAS_DUE_INDEX, MANIFEST};
 use crate::env::{Disk, StateError, StateStore, Tasks, state::Pair};
 
 /// An erasure rewrites about this much in one step, which a stopping node has to wait for.
 const ERASURE_STEP_BYTES: u64 = 256 << 20;
 
 /// The right to write to the store.
-pub(super) type WritePermit = OwnedMutexGuard<()>;
+pub(in crate::partition) type WritePermit = OwnedMutexGuard<()>;
 
 /// The store from its opening to its replacement.
-pub(super) struct OpenStore {
+pub(in crate::partition) struct OpenStore {
     /// `None` once it is replaced.
     inner: RwLock<Option<Arc<dyn StateStore>>>,
     lost: CancellationToken,
@@ -37,7 +37,7 @@ pub(super) struct OpenStore {
 
 impl OpenStore {
     /// Runs blocking calls of the store. Cancel safe.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(in crate::partition) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         call: impl FnOnce(&dyn StateStore) -> Result<T, StateError> + Send + 'static,
     ) -> Result<T, StateError> {
@@ -50,12 +50,12 @@ impl OpenStore {
         work.await.unwrap_or_else(|error| Err(StateError(error.to_string())))
     }
 
-    pub(super) async fn write_permit(&self) -> WritePermit {
+    pub(in crate::partition) async fn write_permit(&self) -> WritePermit {
         self.writing.clone().lock_owned().await
     }
 
     /// Like [`Self::run`], and holds the permit until the calls have returned.
-    pub(super) async fn write<T: Send + 'static>(
+    pub(in crate::partition) async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         permit: WritePermit,
         call: impl FnOnce(&dyn StateStore) -> Result<T, StateError> + Send + 'static,
@@ -67,18 +67,28 @@ impl OpenStore {
         work.await
     }
 
-    /// Deletes a group's index.
+    /// Stores a key of a kind that each group has at most one of.
+    pub(in crate::partition) async fn mark(self: &Arc<Self>, kind: u8, group: GroupId) -> Result<(), StateError> {
+        let permit = self.write_permit().await;
+        self.write(permit, move |store| store.put(&rows::group_key(kind, group), &[])).await
+    }
+
+    pub(super) async fn has_mark(self: &Arc<Self>, kind: u8, group: GroupId) -> Result<bool, StateError> {
+        Ok(self.run(move |store| store.get(&rows::group_key(kind, group))).await?.is_some())
+    }
+
+    /// Deletes a group's key index.
     pub(super) async fn delete(self: &Arc<Self>, group: GroupId) -> Result<(), StateError> {
         let permit = self.write_permit().await;
         self.write(permit, move |store| rows::delete_all(store, group)).await
     }
 
     /// Has the store replaced.
-    pub(super) fn report_lost(&self, why: &str) {
+    pub(in crate::partition) fn report_lost(&self, why: &str) {
         report_lost(&self.lost, why);
     }
 
-    pub(super) async fn wait_lost(&self) {
+    pub(in crate::partition) async fn wait_lost(&self) {
         self.lost.cancelled().await;
     }
 }
@@ -125,7 +135,7 @@ impl KeyIndexStore {
     }
 
     /// Opens, creates or replaces the store as needed. Cancel safe.
-    pub(super) async fn open(self: &Arc<Self>) -> Result<Arc<OpenStore>, StateError> {
+    pub(in crate::partition) async fn open(self: &Arc<Self>) -> Result<Arc<OpenStore>, StateError> {
         let mut current = self.current.clone().lock_owned().await;
         if let Some(store) = current.as_ref().filter(|store| !store.lost.is_cancelled()) {
             return Ok(store.clone());
@@ -181,9 +191,19 @@ impl KeyIndexStore {
         }
     }
 
-    /// Deletes the index of a replica that has stopped.
+    /// Deletes the indexes of a replica that has stopped.
     pub(crate) async fn delete(self: &Arc<Self>, group: GroupId) -> Result<(), StateError> {
-        if self.exists().await { self.open().await?.delete(group).await } else { Ok(()) }
+        if !self.exists().await {
+            return Ok(());
+        }
+        let open = self.open().await?;
+        let permit = open.write_permit().await;
+        open.write(permit, move |store| delete_indexes(store, group)).await
+    }
+
+    /// The groups that have a due index, or need one, in ascending order.
+    pub(crate) async fn groups_with_due_index(self: &Arc<Self>) -> Result<Vec<GroupId>, StateError> {
+        Ok(self.read(|store| rows::groups_with(store, HAS_DUE_INDEX).map(Some)).await?.unwrap_or_default())
     }
 
     /// Deletes the indexes that an interrupted removal has left, and recovers from a full disk.
@@ -196,8 +216,9 @@ impl KeyIndexStore {
         let work = open.write(permit, move |store| {
             store.check_files();
             store.maintain();
-            let groups = rows::groups_with(store, MANIFEST)?;
-            groups.into_iter().filter(|group| !has_log(*group)).try_for_each(|group| rows::delete_all(store, group))
+            let mut groups = rows::groups_with(store, MANIFEST)?;
+            groups.extend(rows::groups_with(store, HAS_DUE_INDEX)?);
+            groups.into_iter().filter(|group| !has_log(*group)).try_for_each(|group| delete_indexes(store, group))
         });
         work.await
     }
@@ -232,6 +253,7 @@ impl KeyIndexStore {
                 let range = rows::records_of(group, (step * width) as u8..=((step + 1) * width - 1) as u8);
                 open.run(move |store| store.compact(range)).await?;
             }
+            open.run(move |store| store.compact(rows::due_rows_of(group))).await?;
         }
 
         let permit = open.write_permit().await;
@@ -241,6 +263,11 @@ impl KeyIndexStore {
         });
         finish.await
     }
+}
+
+fn delete_indexes(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
+    rows::delete_all(store, group)?;
+    rows::delete_due_indexes(store, group)
 }
 
 /// Returns the groups with deleted rows. Rows that are deleted from now on are noted for the next erasure.

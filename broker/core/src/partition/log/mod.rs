@@ -288,6 +288,8 @@ pub(super) enum Listing {
     Runs,
     /// The same, with placeholders among the transactional batches.
     RunsAndRemoved,
+    /// Like `Runs`, with the origin of each batch.
+    RunsAndOrigins,
     /// Only the batches.
     Batches,
 }
@@ -298,6 +300,7 @@ pub(super) struct Read {
     /// The transactional batches and the markers in the runs.
     pub(super) transactional: Vec<BatchSummary>,
     pub(super) batches: Vec<LoggedBatch>,
+    pub(super) origins: Vec<Origin>,
     /// Where the next read starts.
     pub(super) next: Cursor,
     /// Bytes that were fetched from disk because they were not cached.
@@ -306,8 +309,18 @@ pub(super) struct Read {
 
 impl Read {
     fn empty(next: Cursor) -> Self {
-        Self { runs: Vec::new(), transactional: Vec::new(), batches: Vec::new(), next, history_bytes: 0 }
+        let (runs, transactional, batches, origins) = Default::default();
+        Self { runs, transactional, batches, origins, next, history_bytes: 0 }
     }
+}
+
+/// Where a batch is in the local log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    pub(super) base_offset: Offset,
+    pub(super) entry: LogIndex,
+    /// The position in the entry's payload.
+    pub(super) start: usize,
 }
 
 /// Tells a reader of new records.

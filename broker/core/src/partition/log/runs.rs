@@ -18,7 +18,7 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use super::{Cursor, Listing, Read, Selection};
+use super::{Cursor, Listing, Origin, Read, Selection};
 use crate::raft::group::StoredEntry;
 
 /// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
@@ -121,6 +121,11 @@ fn collect_entry(entry: &StoredEntry, selection: Selection<'_>, read: &mut Read)
                 read.batches.push(LoggedBatch { epoch, stamped_ms, summary: *summary, batch, digest, keys });
             }
             continue;
+        }
+
+        if let Some(body_start) = entry.body_start.filter(|_| selection.listing == Listing::RunsAndOrigins) {
+            let start = body_start + bytes.start;
+            read.origins.push(Origin { base_offset: summary.base_offset, entry: entry.index, start });
         }
 
         // Transactional batches and markers are listed, so that the reader can hide them. A search for markers also

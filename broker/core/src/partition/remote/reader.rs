@@ -108,11 +108,16 @@ fn entries_of(
         for [head, body] in pieces.as_chunks().0 {
             let head = copy.split_to(head.len());
             let body = copy.split_to(body.len());
-            entries.push(StoredEntry { index, head, body });
+            entries.push(StoredEntry { index, head, body, body_start: None });
         }
     } else {
         for [head, body] in pieces.as_chunks().0 {
-            entries.push(StoredEntry { index, head: bytes.slice_ref(head), body: bytes.slice_ref(body) });
+            entries.push(StoredEntry {
+                index,
+                head: bytes.slice_ref(head),
+                body: bytes.slice_ref(body),
+                body_start: None,
+            });
         }
     }
     Ok((entries, is_last))

@@ -105,8 +105,8 @@ pub struct StableOffsets {
 
 /// Serves the subscriptions and offset lookups of all listeners.
 pub struct FetchHandler {
-    node: Arc<LocalNode>,
-    authorizer: Arc<Authorizer>,
+    pub(super) node: Arc<LocalNode>,
+    pub(super) authorizer: Arc<Authorizer>,
     subscriptions: Arc<Semaphore>,
     throttle: Arc<ReadThrottle>,
     read_ahead: ReadAheadBuffer,

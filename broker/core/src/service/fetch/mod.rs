@@ -10,6 +10,7 @@
 mod contact;
 mod credit;
 mod cursor;
+mod due;
 mod followers;
 mod handler;
 mod large;

@@ -156,12 +156,14 @@ fn export_key_indexes(node: &LocalNode, out: &mut Exposition) {
 
     let help = "Applied records that this node's key indexes do not have yet.";
     out.gauge("busbar_key_index_lag_records", help, indexes().map(|index| index.lag_records()).sum::<u64>());
-    let help = "Key indexes that are being built, or are stuck. The log names the cause.";
-    out.gauge("busbar_key_indexes_unavailable", help, indexes().filter(|index| !index.is_running()).count() as u64);
+    let help = "Key indexes and due indexes that are being built, or are stuck. The log names the cause.";
+    let of_keys = indexes().filter(|index| !index.is_running()).count();
+    let of_due_times: usize = sets.iter().map(|set| set.unavailable_due_indexes()).sum();
+    out.gauge("busbar_key_indexes_unavailable", help, (of_keys + of_due_times) as u64);
     let help = "Key indexes that were built from a log that already had records.";
     out.counter("busbar_key_index_rebuilds_total", help, node.key_store.rebuilds());
-    let help = "The size of the key indexes on the disk, without their newest rows.";
-    out.gauge("busbar_key_index_bytes", help, indexes().map(|index| index.size_bytes()).sum::<u64>());
+    let help = "The size of the key indexes and due indexes on the disk, without their newest rows.";
+    out.gauge("busbar_key_index_bytes", help, sets.iter().map(|set| set.key_index_bytes()).sum::<u64>());
 }
 
 fn export_storage(node: &LocalNode, out: &mut Exposition) {

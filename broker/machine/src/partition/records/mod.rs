@@ -14,7 +14,7 @@ use busbar_proto::{
     varint,
 };
 use bytes::Bytes;
-pub use write::{DenseBatch, DenseBatches, batch_of_content, excerpt};
+pub use write::{DenseBatch, DenseBatches, batch_of_content, excerpt, with_producer};
 
 /// The number of records between two entries of an open batch's index.
 const INDEX_STEP: u32 = 32;

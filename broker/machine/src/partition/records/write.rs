@@ -178,6 +178,13 @@ pub fn batch_of_content(offset: Offset, timestamp_ms: i64, content: &[u8]) -> Op
     assemble(header, &section)
 }
 
+/// The result of [`batch_of_content`], with the producer of its record. `None` if `batch` is malformed.
+pub fn with_producer(batch: &[u8], producer: ProducerState) -> Option<Bytes> {
+    let ProducerState { id: producer_id, epoch: producer_epoch, sequence: base_sequence } = producer;
+    let header = BatchHeader { producer_id, producer_epoch, base_sequence, ..BatchHeader::parse(batch).ok()? };
+    assemble(header, batch.get(HEADER_BYTES..)?)
+}
+
 /// Appends a record, given its new offset delta and its encoded fields on both sides of that delta.
 fn put_record(section: &mut Vec<u8>, before_delta: &[u8], offset_delta: i64, after_delta: &[u8]) {
     let encoded_delta = varint::zigzag(offset_delta);

@@ -313,7 +313,9 @@ impl SharedLog {
         let mut extra_bytes = 0;
         for location in locations {
             if let Some((head, body)) = parts.next().flatten() {
-                sections.push(StoredEntry { index: location.index, head, body });
+                // A section ends with its body.
+                let body_start = (part(location).range.end as usize).checked_sub(body.len());
+                sections.push(StoredEntry { index: location.index, head, body, body_start });
                 continue;
             }
             if extra_bytes > max_bytes {
@@ -351,7 +353,7 @@ impl SharedLog {
             } else {
                 Section::open(entry.body.slice_ref(entry.body.get(range)?), section.crc)?
             };
-            Some((StoredEntry { index, head, body }, entry.body.len()))
+            Some((StoredEntry { index, head, body, body_start: None }, entry.body.len()))
         });
         found.ok_or_else(|| self.index.report_damage(generation, self.partition, location.base_offset))
     }
