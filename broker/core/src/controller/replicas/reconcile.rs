@@ -35,7 +35,7 @@ use crate::{
         placement::disk_pressure::DiskPressure,
     },
     groups::{Shard, ShardOptions},
-    partition::{BatchOpener, Claims, LevelSource, PartitionSet, SetOptions},
+    partition::{BatchOpener, Claims, LevelSource, PartitionSet, SetOptions, key_expiry},
     raft::{
         AppliedMachine, Group, GroupError, GroupOptions,
         recovery::{rebuild::StoredGroup, replica_tombstone},
@@ -370,6 +370,12 @@ impl Reconciler {
                 LocalReplica::Shard(shard)
             }
         };
+
+        if let LocalReplica::Set(set) = &replica
+            && spec.config.key_index
+        {
+            tasks.spawn("expire keys", key_expiry::expire_keys(set.clone()));
+        }
 
         self.node.replicas.insert(spec.group, replica.clone());
         if spec.may_initialize {

@@ -8,6 +8,7 @@
 //! Invariant: a key is present until its tombstone is stored. A clock only decides when the leader writes that
 //! tombstone, so a leader with another clock can't bring a key back.
 
+mod leader_loop;
 mod tombstones;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -20,7 +21,7 @@ use tokio::sync::oneshot;
 
 use self::tombstones::Basis;
 pub(super) use self::tombstones::Decision;
-pub(crate) use self::tombstones::Expiries;
+pub(crate) use self::{leader_loop::expire_keys, tombstones::Expiries};
 use super::{Replica, key_index::Located, sequencer::no_leader};
 use crate::admission::budget::stopping;
 
