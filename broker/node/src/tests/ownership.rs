@@ -113,3 +113,14 @@ async fn a_reset_gives_a_chosen_dead_letter_topic_no_default_retention() {
     }
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prune_keeps_dead_letters_that_are_named_after_one_topic_and_serve_a_listed_one() {
+    let node = single_node().await;
+    apply(&node, "topics: {t: {}, t.dlq: {}, t.dlq.replays: {}, other: {}}", "").await.unwrap();
+    node.broker().relations.add_companion(&CONTEXT, "other", "t.dlq").await.unwrap();
+
+    let planned = apply(&node, "topics: {other: {}}", "dry prune loss").await.unwrap();
+    assert_eq!(Vec::from_iter(planned.changes.iter().map(|change| change.subject.as_str())), ["topic t"]);
+    node.shutdown().await;
+}

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
     Access, Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, MATCH_PATTERNS, NewTopic,
-    Operation, ReplicaChange, Role, Topic, TopicConfig, TopicKind,
+    Operation, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits};
 
@@ -528,8 +528,8 @@ pub(super) async fn configure(broker: &Broker, context: &RequestContext, wanted:
 
 pub(super) async fn plan_deletions(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpec>) -> Result<(), Refusal> {
     let names: BTreeSet<String> = with_records(&plan.catalog).map(|topic| topic.name.to_string()).collect();
-    let chosen = chosen_by_wanted(&plan.catalog, wanted);
-    let stays = |catalog: &Catalog, name: &str| chosen.contains(name) || is_wanted(catalog, wanted, name);
+    let owned = owned_by_wanted(&plan.catalog, wanted);
+    let stays = |catalog: &Catalog, name: &str| owned.contains(name) || is_wanted(catalog, wanted, name);
     for name in names {
         let subject = format!("topic {name}");
         if stays(&plan.catalog, &name) || !plan.prunes(&subject) {
@@ -547,18 +547,12 @@ pub(super) async fn plan_deletions(plan: &mut Plan<'_>, wanted: &BTreeMap<String
     Ok(())
 }
 
-/// The topics that a listed topic owns although their names don't say so, and those that move with them.
-fn chosen_by_wanted(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpec>) -> BTreeSet<String> {
+/// The topics that a listed topic owns, whatever their names say.
+fn owned_by_wanted(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpec>) -> BTreeSet<String> {
     let topics = catalog.topics();
-    let mut ids = BTreeSet::new();
-    for listed in wanted.keys().filter_map(|name| topics.by_name(name)) {
-        let inheritors = topics.with_inheritors(listed.id).into_iter().skip(1).filter_map(|id| topics.by_id(id));
-        for chosen in inheritors.filter(|inheritor| Role::of_name(inheritor.name.as_str()).is_none()) {
-            ids.insert(chosen.id);
-            ids.extend(topics.moving_with(chosen.id));
-        }
-    }
-    ids.into_iter().filter_map(|id| topics.by_id(id)).map(|topic| topic.name.to_string()).collect()
+    let listed = wanted.keys().filter_map(|name| topics.by_name(name));
+    let ids = listed.flat_map(|topic| topics.with_inheritors(topic.id).into_iter().skip(1));
+    ids.filter_map(|id| topics.by_id(id)).map(|topic| topic.name.to_string()).collect()
 }
 
 /// Dead letters, replay journals and replies appear by themselves, and stay with the topic or queue that they serve.
