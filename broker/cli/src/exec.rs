@@ -46,28 +46,22 @@ pub(crate) struct Exited {
 }
 
 /// The process group of a running command, killed on drop.
-pub(crate) struct Group(Option<Pid>);
+struct Group(Option<Pid>);
 
 impl Group {
-    /// The group of a process that leads a group, or is about to.
-    pub(crate) fn led_by(leader: &Child) -> Self {
+    /// The group of a process that leads a group.
+    fn led_by(leader: &Child) -> Self {
         Self(leader.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw))
     }
 
-    pub(crate) fn leader(&self) -> Option<Pid> {
-        self.0
-    }
-
-    /// Returns whether any process has got the signal.
-    pub(crate) fn signal(&self, signal: Signal) -> bool {
-        // The group's id is not reused while its leader is unreaped or any member lives.
-        self.0.is_some_and(|leader| kill_process_group(leader, signal).is_ok())
-    }
 }
 
 impl Drop for Group {
     fn drop(&mut self) {
-        self.signal(Signal::KILL);
+        // The group's id is not reused while its leader is unreaped or any member lives.
+        if let Some(leader) = self.0 {
+            let _ = kill_process_group(leader, Signal::KILL);
+        }
     }
 }
 

@@ -140,12 +140,15 @@ enum Command {
     /// Run a command while holding a lock
     ///
     /// Waits for the lock, runs COMMAND with the fencing token in BUSBAR_LOCK_TOKEN, and exits with its code. Signals
-    /// are passed on. If the lock is lost, the command gets SIGTERM, and SIGKILL a tenth of the lease later; the exit
-    /// code is then 1.
+    /// are passed on. Once the command has exited, its other processes get SIGTERM, and the lock is held until they are
+    /// gone. Only a daemon may stay, and only if no signal has stopped the command.
     ///
-    /// The command runs in a session of its own, so it can't open /dev/tty. All processes of that session are killed
-    /// when the command exits, or when `busbar lock` dies. SIGSTOP of `busbar lock` alone leaves them running, while
-    /// its lease ends.
+    /// If the renewals stop, as in an outage or after SIGSTOP, the command gets SIGTERM, and SIGKILL a tenth of the lease
+    /// later, before anybody can take over. If the lock is deleted or `busbar lock` dies, it gets SIGKILL at once. The
+    /// exit code is 1 unless the whole command ran under the lock.
+    ///
+    /// The command runs in a session of its own, so it can't open /dev/tty. Outside Linux, only its process
+    /// group is stopped.
     Lock(lock::Args),
     /// Show the cluster's status, rebalance, move partitions, drain and remove nodes, recover from a lost quorum
     Cluster(cluster::Args),

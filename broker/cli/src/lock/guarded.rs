@@ -1,121 +1,119 @@
-//! A command that dies with this process, even after SIGKILL, and so do its children.
+//! The command as `busbar lock` sees it: a [watchdog](super::watchdog) that takes orders, and reports the end.
 //!
-//! The command leads a session, because a child such as `timeout` leaves its parent's process group. A watchdog reads a
-//! pipe from this process, and kills the session when the pipe closes. Only a child that starts its own session, as a
-//! daemon does, escapes.
+//! Invariant: if the watchdog dies without a report, this process kills what the watchdog has left.
 
 use std::{
-    ffi::OsString,
-    io,
-    os::unix::process::CommandExt as _,
-    path::PathBuf,
-    process::{ExitCode, ExitStatus, Stdio},
+    io::{self, PipeWriter},
+    os::fd::AsRawFd as _,
+    time::Duration,
 };
 
-use anyhow::{Context as _, ensure};
-use rustix::process::{Pid, Signal, getppid, kill_process, setsid};
+use anyhow::Context as _;
+use rustix::{
+    io::{FdFlags, fcntl_setfd, ioctl_fionbio},
+    process::{Pid, Signal, kill_process},
+};
 use tokio::{
-    io::AsyncWriteExt as _,
+    net::unix::pipe,
     process::{Child, Command},
+    time::Instant,
 };
 
-use crate::{exec::Group, output};
+use super::{
+    Args,
+    messages::{self, Ending, Inbox, Order, Report},
+    processes::{self, Process},
+    watchdog,
+};
+use crate::output;
 
-/// The watchdog is a shell, so that it survives `killall busbar`. After the name, a process's `stat` has its state,
-/// parent, group and session. A name with a line break could imitate those fields, but not their number. A further pass
-/// finds the groups that were started during the previous one.
-const WATCHDOG: &str = r#"
-trap '' HUP INT QUIT TERM
-read -r session || exit
-read -r line
-kill -s KILL -- "-$session"
-for pass in 1 2 3 4 5; do
-    found=
-    for stat in /proc/[0-9]*/stat; do
-        read -r line <"$stat" || continue
-        set -f; set -- ${line##*) }; set +f
-        [ $# -gt 20 ] && [ "$4" = "$session" ] && [ "$1" != Z ] && kill -s KILL -- "-$3" && found=1
-    done
-    [ "$found" ] || break
-done
-"#;
-
-/// A running command. Dropping it kills its session.
+/// A command under its watchdog. Dropping it kills the command.
 pub(super) struct Guarded {
-    group: Group,
-    command: Child,
     watchdog: Child,
+    orders: Option<PipeWriter>,
+    reports: Inbox,
+    /// What the caller had started before it became `busbar lock`, such as the reader of `2> >(logger)`.
+    inherited: Vec<Process>,
 }
 
 impl Guarded {
-    /// Starts a program with its arguments and one more variable. Call it on the main thread: the kernel kills the
-    /// command when the thread that started it ends.
-    pub(super) async fn start(words: &[OsString], (name, value): (&str, String)) -> anyhow::Result<Self> {
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", WATCHDOG]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        // In its own process group, the watchdog survives a signal to this process's group.
-        let watchdog = shell.process_group(0).spawn().context("can't run /bin/sh")?;
+    /// Starts the watchdog with one more variable. The command starts at the first [`Self::run_until`].
+    pub(super) fn start(args: &Args, (name, value): (&str, String)) -> anyhow::Result<Self> {
+        let (their_orders, orders) = io::pipe().context("can't create a pipe")?;
+        let (reports, their_reports) = io::pipe().context("can't create a pipe")?;
+        fcntl_setfd(&their_orders, FdFlags::empty())?;
+        fcntl_setfd(&their_reports, FdFlags::empty())?;
+        // A watchdog that does not read must not hold up this process.
+        ioctl_fionbio(&orders, true)?;
+        let reports = Inbox::new(pipe::Receiver::from_owned_fd(reports.into())?);
 
-        // A session can't be started between fork and exec without unsafe code, so this program runs once more.
-        let mut command = Command::new(this_program()?);
-        command.args(["lock", "command", "--child-of", &std::process::id().to_string(), "--"]).args(words);
-        let command = command.env(name, value).kill_on_drop(true).spawn().context("can't start the command")?;
+        processes::adopt_orphans()?;
+        let inherited = processes::descendants(|_| true);
 
-        let mut guarded = Self { group: Group::led_by(&command), command, watchdog };
-        let session = guarded.group.leader().context("the command has no process id")?;
-        let pipe = guarded.watchdog.stdin.as_mut().context("the command's watchdog has no stdin")?;
-        let told = pipe.write_all(format!("{}\n", session.as_raw_nonzero()).as_bytes()).await;
-        // As a cause, a broken pipe would be taken for a closed stdout, and end this process with 0.
-        ensure!(told.is_ok(), "the command's watchdog has exited");
-        Ok(guarded)
+        let millis = |time: Duration| format!("{}ms", time.as_millis());
+        let pipes = [their_orders.as_raw_fd(), their_reports.as_raw_fd()].map(|fd| fd.to_string());
+        let mut command = Command::new(watchdog::this_program()?);
+        command.args(["lock", "watchdog", "--lease", &millis(args.lease), "--kill-after", &millis(args.kill_after)]);
+        command.arg("--pipes").args(pipes).arg("--").args(&args.command);
+        let watchdog = command.env(name, value).process_group(0).spawn().context("can't start the command")?;
+        Ok(Self { watchdog, orders: Some(orders), reports, inherited })
     }
 
-    /// Signals the command's process group.
+    /// Lets the command run until `time`. Unless a later call moves the time, the command is then stopped.
+    pub(super) fn run_until(&self, time: Instant) {
+        // The clocks are read in this order, so that a pause between the two can only make the result earlier.
+        let system_now = messages::now();
+        let now = Instant::now();
+        let ahead = time.saturating_duration_since(now);
+        let behind = now.saturating_duration_since(time);
+        self.order(Order::RunUntil((system_now + ahead).saturating_sub(behind)));
+    }
+
     pub(super) fn signal(&self, signal: Signal) {
-        // The group exists only once the command has started its session.
-        if !self.group.signal(signal)
-            && let Some(leader) = self.group.leader()
-        {
-            let _ = kill_process(leader, signal);
+        self.order(Order::Signal(signal.as_raw()));
+    }
+
+    /// Has all processes of the command killed at once.
+    pub(super) fn kill(&mut self) {
+        self.orders = None;
+        self.wake_watchdog();
+    }
+
+    fn order(&self, order: Order) {
+        if let Some(orders) = &self.orders {
+            messages::send(orders, &order);
+        }
+        self.wake_watchdog();
+    }
+
+    /// Somebody may have stopped the watchdog, which could then end nothing.
+    fn wake_watchdog(&self) {
+        if let Some(id) = self.watchdog.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
+            let _ = kill_process(id, Signal::CONT);
         }
     }
 
-    /// Waits for the command itself to exit. Cancel safe.
-    pub(super) async fn exited(&mut self) {
-        // `finish` reports the result.
-        let _ = self.command.wait().await;
+    /// Waits for the watchdog's last report; `None` if it has died without one. Cancel safe.
+    pub(super) async fn ending(&mut self) -> Option<Ending> {
+        loop {
+            match self.reports.next::<Report>().await? {
+                Report::Notice(text) => output::diagnose(text),
+                Report::Ended(ending) => return Some(ending),
+            }
+        }
     }
 
-    /// Kills all that is left of the session, and returns the command's status.
-    pub(super) async fn finish(self) -> anyhow::Result<ExitStatus> {
-        let Self { group, mut command, mut watchdog } = self;
-        drop(group);
-        // Waiting closes the pipe.
-        watchdog.wait().await.context("can't wait for the command's watchdog")?;
-        // The command may have exited already.
-        let _ = command.start_kill();
-        command.wait().await.context("can't wait for the command to exit")
+    /// Takes the result of [`Self::ending`], and returns once nothing of the command runs.
+    pub(super) async fn finish(mut self, ending: Option<Ending>) -> Ending {
+        let ending = match ending {
+            Some(ending) => ending,
+            None => {
+                processes::kill(|child| self.inherited.iter().all(|known| known.id != child.id)).await;
+                Ending::Failed("the command was killed, because its watchdog has died".to_owned())
+            }
+        };
+        // The report has said all that the exit status could.
+        let _ = self.watchdog.wait().await;
+        ending
     }
-}
-
-/// On Linux, the path is valid even if an upgrade has replaced the file during the wait for the lock.
-fn this_program() -> anyhow::Result<PathBuf> {
-    if cfg!(target_os = "linux") {
-        return Ok("/proc/self/exe".into());
-    }
-    std::env::current_exe().context("can't find the busbar executable")
-}
-
-/// Starts a session, and replaces this process with the command. If that fails, returns the code that a shell would.
-pub(super) fn become_command(parent: i32, words: &[OsString]) -> anyhow::Result<ExitCode> {
-    let (program, arguments) = words.split_first().context("the command is empty")?;
-    setsid().context("can't start a session")?;
-    // The parent may die before it has told the watchdog about this process.
-    #[cfg(target_os = "linux")]
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).context("can't watch busbar lock")?;
-    ensure!(Pid::as_raw(getppid()) == parent, "busbar lock has exited before its command started");
-
-    let error = std::process::Command::new(program).args(arguments).exec();
-    output::diagnose(format_args!("error: can't run {}: {error}", program.display()));
-    Ok(ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }))
 }

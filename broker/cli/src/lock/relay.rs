@@ -7,7 +7,8 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::output;
 
-const STOPS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
+/// The signals that ask a process to exit.
+pub(super) const STOPS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 const OTHERS: [Signal; 4] = [Signal::USR1, Signal::USR2, Signal::WINCH, Signal::TSTP];
 
 /// Listens for the rest of the process's life.
@@ -35,7 +36,7 @@ impl Relay {
             if signal != Signal::TSTP {
                 return signal;
             }
-            output::diagnose("warning: busbar lock can't be suspended, because its command would run without the lock");
+            output::diagnose("warning: busbar lock can't be suspended, because that would end its command");
         }
     }
 
