@@ -41,6 +41,7 @@ pub use crate::{
     },
     keys::Idempotency,
     patterns::{request::responder::serve_request, shadow::CopyScope},
+    table::current::{LastRecord, take_value},
     target::{
         CONTEXT_VARIABLE, Credentials, Flags, LOCAL_DIR, SERVER_VARIABLE, Target, Token, contexts_path,
         default_servers, has_all,

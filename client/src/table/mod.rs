@@ -2,11 +2,13 @@
 
 // | module | job |
 // |---|---|
+// | `current` | the value of a key that is in several partitions (pure) |
 // | `entries` | the current record of each key (pure) |
 // | `shared` | the tasks that apply records and catch up |
 // | `changes` | the queue of each reader of the changes |
 
 mod changes;
+pub(crate) mod current;
 mod entries;
 mod shared;
 
@@ -41,7 +43,8 @@ impl TableBuilder {
 
     /// The limit for the table's records, each counted with about 80 bytes of overhead. Beyond it, the table stops
     /// with [`TableError::TooLarge`]. In a topic with several partitions, a deleted key counts until some seconds after
-    /// the table has caught up. While a table loads again, its previous records take as much more. Default 256 MiB.
+    /// the table has caught up, and a key's outdated value in another partition counts too. While a table loads again,
+    /// its previous records take as much more. Default 256 MiB.
     pub fn memory_bytes(mut self, memory_bytes: usize) -> Self {
         self.memory_bytes = memory_bytes;
         self
@@ -95,8 +98,9 @@ impl TableBuilder {
 /// ```
 ///
 /// A table has only committed records, but it applies those of a transaction one by one. If a key is in several
-/// partitions, as after the topic has grown, the record with the latest timestamp counts, also if it is a tombstone. A
-/// running table does not notice that retention removes a key's record.
+/// partitions, as after the topic has grown, the latest of its last records counts, by timestamp. In a tie the key's
+/// present partition wins, and no tombstone of another partition hides a value there. A running
+/// table does not notice that retention removes a key's record.
 #[derive(Clone)]
 pub struct Table {
     shared: Arc<Shared>,

@@ -31,6 +31,8 @@ use crate::{
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// The least time between two checks for gaps alone. Each transaction leaves a gap.
 const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const HALF_DELETED: &str = "deleted keys still have a value in another partition, and come back once compaction has \
+                            removed their tombstones; `busbar pub --tombstone` deletes a key in all partitions";
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -184,8 +186,7 @@ impl Shared {
     }
 
     fn apply(&self, record: &ConsumedRecord, load: u64) -> Result<(), TableError> {
-        // The records of a partition that is added later are newer than this tombstone.
-        let keeps_tombstone = record.is_null() && self.core.topic.view().partitions() > 1;
+        let partitions = self.core.topic.view().partitions().max(record.partition() + 1);
         let flat = record.key().map(|_| record.flattened());
         let mut guard = self.state.write();
         let state = &mut *guard;
@@ -197,21 +198,29 @@ impl Shared {
         if follows_gap {
             self.gap_noted.notify_one();
         }
-        if keeps_tombstone {
+        if record.is_null() && partitions > 1 {
             self.needs_maintenance.notify_one();
         }
 
-        let Some(flat) = flat else { return Ok(()) };
+        let (Some(flat), Some(key)) = (flat, record.key()) else { return Ok(()) };
         let entries = state.replacement.as_mut().unwrap_or(&mut state.entries);
-        let is_change = entries.apply(flat, keeps_tombstone);
+        let is_change = entries.apply(flat, partitions);
         if entries.bytes() > self.memory_bytes {
             let topic = self.core.topic.name.to_string();
             return Err(TableError::TooLarge { topic, keys: entries.records().len(), limit: self.memory_bytes });
         }
 
         if is_change && state.replacement.is_none() && !state.feeds.is_empty() {
-            let record = record.detached();
-            state.feeds.iter().filter_map(Weak::upgrade).for_each(|feed| feed.push(&record));
+            let change = match state.entries.get(key) {
+                Some(value) => ConsumedRecord::from_flat(self.core.topic.name.clone(), value),
+                None if record.is_null() => record.detached(),
+                // An older value has replaced the key's value, and a tombstone of another partition hides that one.
+                None => {
+                    state.feeds.iter().filter_map(Weak::upgrade).for_each(|feed| feed.miss(1));
+                    return Ok(());
+                }
+            };
+            state.feeds.iter().filter_map(Weak::upgrade).for_each(|feed| feed.push(&change));
         }
         Ok(())
     }
@@ -295,7 +304,12 @@ impl Shared {
 
         let is_complete = state.gaps.check(unchecked, &horizons);
         if is_complete {
+            let is_first = !state.is_loaded;
             state.finish_load();
+            let keys = if is_first { state.entries.half_deleted() } else { 0 };
+            if keys > 0 {
+                tracing::warn!(topic = %self.core.topic.name, keys, "{HALF_DELETED}");
+            }
         } else {
             self.start_load(&mut state, horizons, "compaction may have removed tombstones before they were read");
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_client::{Client, ConsumedRecord, OnLoss, Reason, Record, StartAt, Table, TableError, v1};
+use busbar_client::{Client, ConsumedRecord, OnLoss, Reason, Record, StartAt, Table, TableError, partition_of_key, v1};
 use tokio::time::sleep;
 
 use crate::{fake::Cluster, soon, until};
@@ -131,19 +131,29 @@ async fn a_table_gives_no_answer_until_it_has_loaded() -> anyhow::Result<()> {
 async fn a_key_that_has_moved_has_its_newest_value_in_any_order_of_partitions() -> anyhow::Result<()> {
     for late in [0, 1] {
         let (cluster, client) = compacted(2).await;
-        let old = ["set", "deleted"].map(|key| Record::new("old").key(key).partition(1).timestamp_ms(1));
-        let new = [Record::new("new").key("set"), Record::tombstone("deleted")];
+        let mut keys = (0..).map(|number: u32| number.to_string());
+        let [set, deleted, cleared] =
+            [(); 3].map(|()| keys.find(|key| partition_of_key(key.as_bytes(), 2) == 0).expect("a key of partition 0"));
+        let old = [&set, &deleted].map(|key| Record::new("old").key(key.clone()).partition(1).timestamp_ms(1));
+        let new = [Record::new("new").key(set.clone()), Record::tombstone(deleted)];
         publish(&client, old.into_iter().chain(new.map(|record| record.partition(0).timestamp_ms(2)))).await?;
+        let moved = [Record::tombstone(cleared.clone()).partition(1), Record::new("new").key(cleared)];
+        publish(&client, moved.map(|record| record.timestamp_ms(2))).await?;
 
         cluster.lead(late, 0);
         let table = client.table("t").build().await?;
         sleep(Duration::from_secs(60)).await;
         cluster.lead(late, 1);
-        assert_eq!(values(&table).await?, ["new"]);
+        assert_eq!(values(&table).await?, ["new", "new"]);
 
-        // Within a partition, the offset decides.
-        publish(&client, [Record::new("newest").key("set").partition(0).timestamp_ms(0)]).await?;
-        assert_eq!(values(&table).await?, ["newest"]);
+        // Within a partition the offset decides, and between partitions the timestamp of each one's last record.
+        let mut changes = table.changes();
+        for (timestamp_ms, want) in [(1, "backdated"), (0, "old")] {
+            publish(&client, [Record::new("backdated").key(set.clone()).timestamp_ms(timestamp_ms)]).await?;
+            let change = soon("the change", changes.next()).await?.expect("the table runs");
+            assert_eq!(change.value(), want);
+            assert_eq!(table.get(&set)?.expect("the key has a value").value(), want);
+        }
     }
     Ok(())
 }

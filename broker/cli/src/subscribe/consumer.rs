@@ -84,7 +84,8 @@ async fn print_records(client: &Client, selector: &Selector<'_>) -> anyhow::Resu
         print_stream(client, &mut printer, starts).await?;
     }
 
-    if let Some(current) = printer.current.take() {
+    if let Some(mut current) = printer.current.take() {
+        current.describe_topics(client).await?;
         let filter = args.filter.as_ref();
         if let Some(count) = args.last {
             let records =

@@ -1,4 +1,4 @@
-//! `sub --current`: collects the newest record of each key.
+//! `sub --current`: collects the last records of each key, and picks its value by the rule of a table.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -7,8 +7,8 @@ use std::{
 };
 
 use anyhow::ensure;
-use busbar_client::{ConsumedRecord, Filter, internal};
-use busbar_proto::batch::FlatRecord;
+use busbar_client::{Client, ConsumedRecord, Filter, Staleness, internal};
+use busbar_proto::{batch::FlatRecord, v1};
 
 use super::last::KEPT_BYTES_MAX;
 use crate::{
@@ -54,8 +54,16 @@ pub(super) enum Order {
     NewestFirst,
 }
 
+/// What decides between the partitions of a topic.
+#[derive(Clone, Copy)]
+struct Layout {
+    partitions: u32,
+    is_compacted: bool,
+}
+
 #[derive(Default)]
 pub(super) struct CurrentValues {
+    layouts: BTreeMap<Arc<str>, Layout>,
     by_topic: BTreeMap<Arc<str>, BTreeSet<Last>>,
     bytes: usize,
     keyless: u64,
@@ -85,8 +93,24 @@ impl CurrentValues {
         Ok(())
     }
 
+    /// Looks up the topics that have a key in several partitions. Only there the result depends on the topic.
+    pub(super) async fn describe_topics(&mut self, client: &Client) -> anyhow::Result<()> {
+        let admin = client.admin();
+        for (topic, records) in &self.by_topic {
+            let mut neighbours = records.iter().zip(records.iter().skip(1));
+            if neighbours.any(|(first, second)| first.0.key() == second.0.key()) {
+                let described = Staleness::allow(admin.describe_topic(&**topic)).await?;
+                let cleanup = described.config.as_ref().map(v1::TopicConfig::cleanup);
+                let is_compacted = matches!(cleanup, Some(v1::Cleanup::Compact | v1::Cleanup::Both));
+                let partitions = (described.partitions.len() as u32).max(1);
+                self.layouts.insert(topic.clone(), Layout { partitions, is_compacted });
+            }
+        }
+        Ok(())
+    }
+
     /// The records of the keys that are not deleted, by topic. They are unpacked one at a time, because together they
-    /// would take several times the memory.
+    /// would take several times the memory. Call [`Self::describe_topics`] first.
     ///
     /// The filter applies only now. Before, it would hide a key's newer record, and let an outdated one pass as current.
     pub(super) fn finish(self, filter: Option<&Filter>, order: Order) -> impl Iterator<Item = ConsumedRecord> {
@@ -94,9 +118,22 @@ impl CurrentValues {
             diagnose(format_args!("notice: --current leaves out {} without a key", count(self.keyless, "record")));
         }
 
+        let layouts = self.layouts;
         let records = self.by_topic.into_iter().flat_map(move |(topic, records)| {
-            let values = newest_of_each_key(records).filter(|record| !record.is_null());
-            sorted(values, order).map(move |record| internal::from_flat(topic.clone(), &record))
+            let layout = layouts.get(&topic).copied().unwrap_or(Layout { partitions: 1, is_compacted: false });
+            let (mut values, half_deleted) = values(records, layout.partitions);
+            if half_deleted > 0 && layout.is_compacted {
+                diagnose(format_args!(
+                    "warning: {topic} still stores the value of {} in another partition than the tombstone. Such a key \
+                     comes back once compaction has removed its tombstone; `busbar pub {topic} --key KEY --tombstone` \
+                     deletes it in all partitions",
+                    count(half_deleted, "deleted key")
+                ));
+            }
+            if matches!(order, Order::NewestFirst) {
+                values.sort_unstable_by_key(|it| Reverse((it.timestamp_ms(), it.partition(), it.offset())));
+            }
+            values.into_iter().map(move |record| internal::from_flat(topic.clone(), &record))
         });
         records.filter(move |record| {
             filter.is_none_or(|filter| filter.matches(|name| record.header(name).map(|value| &value[..])))
@@ -104,30 +141,29 @@ impl CurrentValues {
     }
 }
 
-/// Timestamps decide between partitions.
-fn newest_of_each_key(records: BTreeSet<Last>) -> impl Iterator<Item = FlatRecord> {
+/// The last records of each key, ordered by key.
+fn by_key(records: BTreeSet<Last>) -> impl Iterator<Item = Vec<FlatRecord>> {
     let mut records = records.into_iter().map(|last| last.0).peekable();
     std::iter::from_fn(move || {
-        let mut newest = records.next()?;
-        while let Some(other) = records.next_if(|next| next.key() == newest.key()) {
-            if other.timestamp_ms() >= newest.timestamp_ms() {
-                newest = other;
-            }
+        let mut of_key = vec![records.next()?];
+        while let Some(other) = records.next_if(|next| next.key() == of_key[0].key()) {
+            of_key.push(other);
         }
-        Some(newest)
+        Some(of_key)
     })
 }
 
-fn sorted(by_key: impl Iterator<Item = FlatRecord> + 'static, order: Order) -> Box<dyn Iterator<Item = FlatRecord>> {
-    match order {
-        Order::ByKey => Box::new(by_key),
-        Order::NewestFirst => {
-            let mut records = Vec::from_iter(by_key);
-            records
-                .sort_unstable_by_key(|record| Reverse((record.timestamp_ms(), record.partition(), record.offset())));
-            Box::new(records.into_iter())
+/// The values of the keys that are not deleted. Also counts the deleted keys that have a value in another partition.
+fn values(records: BTreeSet<Last>, partitions: u32) -> (Vec<FlatRecord>, u64) {
+    let mut values = Vec::new();
+    let mut half_deleted = 0;
+    for mut of_key in by_key(records) {
+        match internal::take_value(&mut of_key, partitions) {
+            Some(value) => values.push(value),
+            None => half_deleted += u64::from(of_key.iter().any(|record| !record.is_null())),
         }
     }
+    (values, half_deleted)
 }
 
 #[cfg(test)]
@@ -151,8 +187,8 @@ mod tests {
                 (0, 1, "a", Some("1")),
                 (1, 5, "b", Some("2")),
                 (0, 6, "b", Some("3")),
-                (1, 8, "c", None),
-                (0, 7, "c", Some("4")),
+                (0, 8, "c", None),
+                (1, 7, "c", Some("4")),
             ] {
                 current.insert(&record(partition, timestamp_ms, key, value)).unwrap();
             }

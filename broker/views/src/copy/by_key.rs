@@ -10,7 +10,7 @@ use std::{
     ops::Range,
 };
 
-use busbar_client::{ConsumedRecord, internal::CopyScope};
+use busbar_client::{ConsumedRecord, internal::{CopyScope, LastRecord}, partition_of_key};
 
 use super::{
     Topics,
@@ -54,11 +54,30 @@ impl Unpaired {
 
 /// What the copies of one key have shown so far.
 struct Key {
-    /// The latest timestamp, and the partition of the source that it comes from.
-    latest: (i64, u32),
-    is_misordered: bool,
+    /// The partition that the key has in the source.
+    home: u32,
+    /// The original of the last copy, which a read by key returns.
+    last: LastRecord,
+    /// The key's last records in the source's other partitions.
+    others: Vec<LastRecord>,
     /// The origin of the last copy, if that is a value whose original is gone.
     orphan: Option<(u32, u64)>,
+}
+
+impl Key {
+    fn add(&mut self, original: LastRecord) {
+        let previous = std::mem::replace(&mut self.last, original);
+        if previous.partition != original.partition {
+            self.others.retain(|other| other.partition != original.partition);
+            self.others.push(previous);
+        }
+    }
+
+    /// Whether the key has another value in the target than a table of the source gives it.
+    fn is_misordered(&self) -> bool {
+        let in_source = LastRecord::value_among(self.others.iter().copied().chain([self.last]), self.home);
+        in_source != Some(self.last).filter(|last| !last.is_null)
+    }
 }
 
 /// See [`Comparison::run`].
@@ -108,16 +127,14 @@ pub(super) async fn compare(
             groups.iter_mut().for_each(|group| group.pass((partition, offset), &copy));
 
             let is_paired = sources[partition as usize].pair(offset, &copy);
-            let stamp = (copy.timestamp_ms(), partition);
-            let key = keys.entry(key).or_insert(Key { latest: stamp, is_misordered: false, orphan: None });
-            if stamp.0 >= key.latest.0 {
-                key.latest = stamp;
-            }
-            key.is_misordered = key.latest.1 != partition;
+            let last = LastRecord { partition, timestamp_ms: copy.timestamp_ms(), is_null: copy.is_null() };
+            let home = copy.key().map_or(0, |key| partition_of_key(key, sources.len() as u32));
+            let key = keys.entry(key).or_insert(Key { home, last, others: Vec::new(), orphan: None });
+            key.add(last);
             key.orphan = (!is_paired && !copy.is_null()).then_some((partition, offset));
         }
 
-        comparison.misordered_keys += keys.values().filter(|key| key.is_misordered).count() as u64;
+        comparison.misordered_keys += keys.values().filter(|key| key.is_misordered()).count() as u64;
         comparison.deleted_keys += keys.values().filter_map(|key| key.orphan).filter(is_retained).count() as u64;
         comparison.partition_bytes_max = comparison.partition_bytes_max.max(copies.stored_bytes());
         progress.set(partitions + u64::from(target) + 1, 2 * partitions);

@@ -36,7 +36,7 @@ pub(super) struct Comparison {
     pub(super) partition_bytes_max: u64,
     /// Records that their timestamp leaves out, although they lie between selected ones.
     pub(super) out_of_order: u64,
-    /// The keys whose last copy has an earlier timestamp than a copy from another partition of the source.
+    /// The keys whose last copy is not their value in the source, because that is in another partition there.
     pub(super) misordered_keys: u64,
 }
 
@@ -105,8 +105,8 @@ impl Comparison {
     pub(super) fn check_key_order(&self, from: &str, to: &str) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.misordered_keys == 0,
-            "{to} has an older record last for {}, which {from} has in several partitions with timestamps that go \
-             back: publish the current values to {from} again, and repeat the command",
+            "{to} has an older record last for {}, which {from} has in several partitions with timestamps that are \
+             equal or go back: publish the current values to {from} again, and repeat the command",
             count(self.misordered_keys, "key")
         );
         Ok(())
