@@ -89,7 +89,10 @@ pub(crate) struct Args {
     /// Key for every record; records with the same key go to one partition, in order
     #[arg(long, short = 'k', value_name = "KEY")]
     key: Option<String>,
-    /// Publish one record without a value, which deletes its key in a compacted topic
+    /// Publish a record without a value, which deletes its key in a compacted topic
+    ///
+    /// Without a key index or --partition, the command searches such a topic, and repeats the tombstone in each other
+    /// partition that may hold the key.
     #[arg(long, requires = "key", conflicts_with_all = ["messages", "file", "delimiter", "key_separator"])]
     pub(super) tombstone: bool,
     /// Header for every record; may be repeated
@@ -228,6 +231,7 @@ impl Args {
 
     pub(super) fn parser(&self) -> Result<RecordParser, UsageError> {
         let content = match self.format() {
+            _ if self.tombstone => Content::Partition,
             InputFormat::Json => Content::Json { keep_partitions: self.keep_partitions },
             _ => self.key_separator.clone().map_or(Content::Value, Content::KeyAndValue),
         };

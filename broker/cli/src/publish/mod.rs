@@ -59,7 +59,7 @@ use crate::{
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     args.check()?;
-    let parser = args.parser()?;
+    let mut parser = args.parser()?;
     output::report_data_loss();
 
     let has_source = args.messages.is_empty() && !args.tombstone;
@@ -67,17 +67,19 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let client = args.server.connect().await?;
     let producer = args.producer(&client).build().await?;
     producer.check_schedule(&args.template()).await?;
+    let mut tombstones = None;
     if args.tombstone {
         tombstone::check(&client.admin(), args.topic.as_str(), &producer).await;
+        tombstones = Some(tombstone::input(&client, &producer, &mut parser).boxed_local().await?);
     }
     mistakes::check_arguments(&args);
     let mut signals = ShutdownSignals::listen()?;
 
     // Reading starts only now, so that a failed start takes nothing from a pipe.
-    let mut input = match source {
-        Some(source) => Input::read(source, args.splitter(), args.not_lines()),
-        None if args.tombstone => Input::of_messages(&[String::new()]),
-        None => args.message_input()?,
+    let mut input = match (source, tombstones) {
+        (Some(source), _) => Input::read(source, args.splitter(), args.not_lines()),
+        (None, Some(tombstones)) => tombstones,
+        (None, None) => args.message_input()?,
     };
 
     // A transaction opens its own producer. The one above has only served to check the topic and count its partitions.
