@@ -53,7 +53,6 @@ impl Group {
     fn led_by(leader: &Child) -> Self {
         Self(leader.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw))
     }
-
 }
 
 impl Drop for Group {

@@ -35,8 +35,10 @@ pub fn parse_before(text: &str) -> Result<StartAt, String> {
 }
 
 const HELD_BACK: &str = "an open transaction has stopped the trim early";
-const CUTS_HISTORIES: &str = "after a trim, the Rust client's `update` fails with `Truncated` for every key of the \
-                              partition, permanently, unless it has `accept_truncated_history()`";
+const REMOVES_KEYS: &str = "a key whose last record is trimmed becomes absent";
+const CUTS_HISTORIES: &str = "a key whose last record is trimmed becomes absent, and the Rust client's `update` fails \
+                              with `Truncated` for every key of the partition, permanently, unless it has \
+                              `accept_truncated_history()`";
 
 /// Which records to delete.
 #[derive(Clone, Copy, Debug)]
@@ -71,9 +73,9 @@ pub struct Trimmed {
 }
 
 impl Trimmed {
-    /// What the trim does to updates of keys, if anything.
+    /// What the trim does to indexed keys, if anything.
     pub fn effect_on_keys(&self) -> Option<&'static str> {
-        (self.report.has_histories && self.records > 0).then_some(CUTS_HISTORIES)
+        effect_on_keys(&self.report).filter(|_| self.records > 0)
     }
 
     /// What a dry run has found of the groups and queues, for people.
@@ -156,6 +158,10 @@ impl Trim<'_> {
     }
 }
 
+fn effect_on_keys(report: &TrimReport) -> Option<&'static str> {
+    report.has_key_index.then_some(if report.has_histories { CUTS_HISTORIES } else { REMOVES_KEYS })
+}
+
 fn effects_on_groups(topic: &str, report: &TrimReport) -> Vec<String> {
     let mut effects = Vec::new();
     for (group, records) in &report.unfinished {
@@ -176,9 +182,7 @@ fn warnings(trim: Trim<'_>, partitions: &[TrimmedPartition], report: &TrimReport
         } else {
             warnings.push("a trim also deletes any records that a group or queue has not finished".to_owned());
         }
-        if report.has_histories {
-            warnings.push(CUTS_HISTORIES.to_owned());
-        }
+        warnings.extend(effect_on_keys(report).map(str::to_owned));
     }
 
     let held_back = partitions.iter().filter(|partition| partition.held_back).count();

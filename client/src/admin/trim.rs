@@ -59,6 +59,8 @@ pub struct TrimReport {
     pub erased_within_ms: u64,
     /// Whether the topic keeps its keys' histories, whose [updates](crate::Keys::update) fail in a trimmed partition.
     pub has_histories: bool,
+    /// Whether the topic has a key index, where a key becomes absent if its last record is deleted.
+    pub has_key_index: bool,
     /// Only in a dry run: how many of the deleted records each group or queue has not finished.
     pub unfinished: BTreeMap<String, u64>,
     /// Whether groups may be missing in `unfinished`, such as those that the caller may not see.
@@ -89,7 +91,8 @@ impl TopicTrim {
     ///
     /// # Errors
     /// No partition could be trimmed, as when the topic is only compacted. The position is an offset, and
-    /// none of several partitions is chosen. A replay journal needs [`Admin::allow_data_loss`].
+    /// none of several partitions is chosen. A replay journal or a topic with a key index needs
+    /// [`Admin::allow_data_loss`].
     pub async fn run(self) -> Result<TrimReport, ClientError> {
         self.run_rounds().await
     }
@@ -101,7 +104,12 @@ impl TopicTrim {
             let mut pending = self.select(&topic)?;
             let cleanup = topic.config.as_ref().map(v1::TopicConfig::cleanup);
             let has_histories = topic.key_index && !matches!(cleanup, Some(v1::Cleanup::Compact | v1::Cleanup::Both));
-            let mut report = TrimReport { has_histories, topic_id: topic.id.clone(), ..TrimReport::default() };
+            let mut report = TrimReport {
+                has_histories,
+                has_key_index: topic.key_index,
+                topic_id: topic.id.clone(),
+                ..TrimReport::default()
+            };
             let deadline = cluster.env.now() + cluster.request_timeout;
 
             loop {

@@ -238,7 +238,12 @@ impl Subject {
         if files_of(node, ("log/groups", ".log"))?.is_empty() || files_of(node, kind)?.is_empty() {
             // The erasure after a trim purges the log, moves the journal into segments, and has the index write a table.
             self.cluster.caught_up(&self.client, KEYED).await?;
-            self.client.admin().trim_topic(KEYED, StartAt::Offset(self.keyed_records - 1)).run().await?;
+            self.client
+                .admin()
+                .allow_data_loss(true)
+                .trim_topic(KEYED, StartAt::Offset(self.keyed_records - 1))
+                .run()
+                .await?;
             eventually(LIMIT, "the erasure has run", || async {
                 ensure!(!files_of(node, ("log/groups", ".log"))?.is_empty(), "no segment yet");
                 ensure!(!files_of(node, ("keys", ".sst"))?.is_empty(), "no table yet");

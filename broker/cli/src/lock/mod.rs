@@ -137,7 +137,8 @@ async fn acquire(args: &Args) -> anyhow::Result<Option<Lock>> {
     }
 
     let topic = args.topic.as_ref().map_or(DEFAULT_TOPIC, TopicName::as_str);
-    let lock = client.keys(topic).lock(&args.name).lease(args.lease).value(args.value.clone().unwrap_or_else(default_value));
+    let lock =
+        client.keys(topic).lock(&args.name).lease(args.lease).value(args.value.clone().unwrap_or_else(default_value));
     if args.no_wait {
         let acquired = lock.clone().try_acquire().await?;
         if acquired.is_none() {

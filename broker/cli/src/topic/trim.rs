@@ -34,8 +34,8 @@ pub(super) struct Args {
     dry_run: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// Trim a replay journal even if its dead letters become pending again [default: ask on a terminal, otherwise
-    /// refuse]. No other topic needs this
+    /// Trim a replay journal even if its dead letters become pending again, or a topic with a key index even if keys
+    /// lose their values or history [default: ask on a terminal, otherwise refuse]. No other topic needs this
     #[arg(long)]
     allow_data_loss: bool,
     #[command(flatten)]
@@ -77,7 +77,9 @@ async fn run_confirmed(admin: &Admin, trim: Trim<'_>, confirm: ConfirmArgs) -> a
 
     let links = Links::of(admin, &plan.topic).await?;
     confirm.confirm_stakes(&format!("trim {}?", plan.topic), &Stakes::of_trim(&plan, &links))?;
-    Ok(trim.run_planned(admin, plan).await?)
+    // The question has named the effect on the keys, so its answer is the consent.
+    let admin = if plan.effect_on_keys().is_some() { admin.allow_data_loss(true) } else { admin.clone() };
+    Ok(trim.run_planned(&admin, plan).await?)
 }
 
 fn text(trimmed: &Trimmed) -> String {

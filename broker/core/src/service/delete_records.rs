@@ -82,21 +82,28 @@ pub fn trim_topic<'a>(
         let name = stored.name.as_str();
         let before = validate(request)?;
 
-        // The caller has named the records, so their loss is no side effect. That of a journal's entries has one.
+        // The caller has named the records, so their loss is no side effect. Their loss in a journal or an indexed topic
+        // has one.
         let guard = &broker.topics.guard;
         if Consent::of(request.allow_data_loss) == Consent::Withheld
             && !request.partitions.is_empty()
-            && let Some(revived) = guard.of_journal(name).await
+            && let Some(side_effect) = guard.of_trim(&stored, request.dry_run).await
         {
             let mut may_delete = false;
             for &partition in &request.partitions {
                 may_delete |= match topic.leader(partition.cast_signed()) {
-                    Ok(replica) => !plan(&replica, before).await.is_ok_and(|it| it.log_start == it.previous_start),
+                    // A trim that is invalid passes, so that its own error is reported.
+                    Ok(replica) => match plan(&replica, before).await {
+                        Ok(planned) => planned.log_start > planned.previous_start,
+                        Err(refusal) => {
+                            !matches!(refusal.reason, Reason::FailedPrecondition | Reason::OffsetOutOfRange)
+                        }
+                    },
                     Err(_) => true,
                 };
             }
             if may_delete {
-                loss::refuse(&format!("topic {name}"), &[revived])?;
+                loss::refuse(&format!("topic {name}"), &[side_effect])?;
             }
         }
 

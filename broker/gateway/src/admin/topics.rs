@@ -354,8 +354,8 @@ struct TopicTrim {
     partition: Option<u32>,
     /// Report what would be deleted and which groups have not finished it, and change nothing.
     dry_run: Option<bool>,
-    /// Also trim a replay journal, whose dead letters are then pending again. Unfinished records are deleted without
-    /// this.
+    /// Also trim a replay journal, whose dead letters are then pending again, or a topic with a key index, whose keys
+    /// lose their values or history. Unfinished records are deleted without this.
     allow_data_loss: Option<bool>,
 }
 

@@ -10,7 +10,11 @@ use std::{
     ops::Range,
 };
 
-use busbar_client::{ConsumedRecord, internal::{CopyScope, LastRecord}, partition_of_key};
+use busbar_client::{
+    ConsumedRecord,
+    internal::{CopyScope, LastRecord},
+    partition_of_key,
+};
 
 use super::{
     Topics,

@@ -127,7 +127,7 @@ impl Shop {
         }
         producer.close().await?;
         let trim = Trim { topic, before: StartAt::Latest, partition: None, dry_run: false };
-        trim.run(&self.site.client.admin()).await?;
+        trim.run(&self.site.client.admin().allow_data_loss(true)).await?;
         Ok(())
     }
 

@@ -22,6 +22,17 @@ pub(in crate::service) fn of_settings(node: &Config, before: &TopicConfig, after
     effects.join("; ")
 }
 
+/// What the deletion of a topic's oldest records does to the readers of its keys; `None` if nobody reads by key.
+pub(super) fn on_keys(config: &TopicConfig) -> Option<&'static str> {
+    if config.cleanup.compacts() {
+        return Some("keys lose their current values");
+    }
+    config.key_index.then_some(
+        "indexed keys become absent or lose the start of their history, and the Rust client's `update` then fails with \
+         `Truncated` for every key of the partition",
+    )
+}
+
 pub(super) fn of_retention(before: &TopicConfig, after: &TopicConfig) -> Vec<&'static str> {
     let mut effects = Vec::new();
     if is_lowered(before.retention_ms, after.retention_ms) {

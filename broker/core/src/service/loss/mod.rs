@@ -1,5 +1,5 @@
 //! The guard against side effects: what a change of a topic would lose of unfinished records or their order, dead
-//! letters, replicas, or a table's correctness.
+//! letters, replicas, or the values and histories of keys.
 //!
 //! | file | finds |
 //! |---|---|
@@ -186,9 +186,7 @@ impl LossGuard {
         let mut victims = Vec::new();
         if !deleted.is_nothing() {
             victims = self.lost_dead_letters(topic).await;
-            if before.cleanup.compacts() {
-                victims.push("keys lose their current values".to_owned());
-            }
+            victims.extend(effects::on_keys(before).map(str::to_owned));
             victims.extend(readers.victims(&deleted.ranges));
         }
 
@@ -292,9 +290,17 @@ impl LossGuard {
         }
     }
 
+    /// What a trim loses beside the records that the caller has named. A dry run shows the effect on keys instead.
+    pub(super) async fn of_trim(&self, topic: &Topic, is_dry_run: bool) -> Option<Loss> {
+        if topic.config.key_index && !is_dry_run {
+            return effects::on_keys(&topic.config).map(Loss::certain);
+        }
+        self.of_journal(topic.name.as_str()).await
+    }
+
     /// What the deletion of records loses if the topic is a replay journal.
     #[boxed]
-    pub(super) async fn of_journal(&self, name: &str) -> Option<Loss> {
+    async fn of_journal(&self, name: &str) -> Option<Loss> {
         let letters = self.node.catalog.read(|catalog| catalog.topics().journaled_by(name).cloned())?;
         let origin = &letters.name;
         if !self.holds_dead_letters(&letters) || self.stored(&letters).await.is_nothing() {

@@ -172,7 +172,9 @@ impl Operator {
         self.require_offsets(&name).await?;
         let time = StartAt::Time(os::unix_ms() - rng.within(TRIM_AGE_MS) as i64);
         let before = *rng.pick(&[StartAt::Latest, time]);
-        let trimmed = Trim { topic: &name, before, partition: None, dry_run: false }.run(&self.admin).await?;
+        let trimmed = Trim { topic: &name, before, partition: None, dry_run: false }
+            .run(&self.admin.allow_data_loss(true))
+            .await?;
         self.note(&format!("{:?}", trimmed.partitions));
         Ok(())
     }
