@@ -25,7 +25,7 @@ use busbar_proto::Offset;
 use tokio::time::Instant;
 
 use super::{
-    intake::{Chunk, Intake},
+    intake::{Chunk, Intake, Page, PageRequest},
     job::{Job, Phase, Timer},
     jobs::{Jobs, Pick},
     saver::{Saver, Snapshot, Source, Version},
@@ -150,13 +150,13 @@ impl Backlog {
     }
 
     /// The offset within `readable` to read next. The end of `readable` means to wait there for new records.
-    pub(crate) fn next_read(&mut self, mut readable: Range<Offset>, clock: &Clock) -> Option<Offset> {
+    pub(crate) fn next_read(&mut self, mut readable: Range<Offset>) -> Option<Offset> {
         // Suspended jobs don't count as read ahead, so nothing would limit how many more are read.
         readable.start = readable.start.max(self.jobs.index().suspended_below);
 
         let room = self.room();
         let recheck = self.recheck_from.filter(|from| readable.contains(from));
-        recheck.or_else(|| self.intake.next_read(&self.jobs, room, readable, clock))
+        recheck.or_else(|| self.intake.next_read(&self.jobs, room, readable))
     }
 
     /// Stops leasing the jobs below `local_start`, because the bucket has not delivered the records of a lease with these
@@ -214,7 +214,47 @@ impl Backlog {
         // A delayed job that is due takes its place before the records that come now.
         self.jobs.wake(clock);
         let room = self.room();
-        for offset in self.intake.insert(chunk, &mut self.jobs, room, clock) {
+        let read = self.intake.insert(chunk, &mut self.jobs, room, clock);
+        self.end_undeliverable(read, clock);
+    }
+
+    /// What to ask the index of due times now. Pass the result to [`Self::insert_page`] or [`Self::page_failed`] before
+    /// the next call.
+    pub(crate) fn next_page(&mut self, log_start: Offset, clock: &Clock) -> Option<PageRequest> {
+        self.intake.next_page(self.room(), log_start, clock)
+    }
+
+    /// Turns the due records of a page into jobs. Returns the number of delayed records that retention has removed.
+    pub(crate) fn insert_page(&mut self, request: &PageRequest, page: Page, clock: &Clock) -> u64 {
+        let (lost, offsets) = self.intake.drop_trimmed(request, &page).unwrap_or_default();
+        if lost > 0 {
+            self.totals.dropped += lost;
+            // A range only counts its waiting records, so their offsets are known only if all its records waited.
+            if lost == offsets.end.distance_from(offsets.start) {
+                self.removed.insert(offsets.start, offsets.end);
+            } else {
+                self.removed.inexact_end = self.removed.inexact_end.max(offsets.end);
+            }
+        }
+
+        self.jobs.wake(clock);
+        let read = self.intake.insert_page(request, page, &mut self.jobs, clock.now);
+        self.end_undeliverable(read, clock);
+        lost
+    }
+
+    /// Whether a delayed record may be due, and is about to become a job.
+    pub(crate) fn has_due_records(&self, clock: &Clock) -> bool {
+        self.room() > 0 && self.intake.earliest_ms() <= clock.shared_ms
+    }
+
+    pub(crate) fn page_failed(&mut self, request: &PageRequest, retry_at: Instant) {
+        self.intake.page_failed(request, retry_at);
+    }
+
+    /// Ends those of the jobs that were just `read` which are expired or can't be decoded.
+    fn end_undeliverable(&mut self, read: Vec<Offset>, clock: &Clock) {
+        for offset in read {
             let Some(job) = self.jobs.get(offset).filter(|job| matches!(job.phase, Phase::Due { .. })) else {
                 continue;
             };
@@ -242,9 +282,13 @@ impl Backlog {
         self.jobs.index().unchecked.first().is_some()
     }
 
-    /// Has the next of the waiting timers checked again, if a record may have cancelled them. The log ends at `end`.
+    /// Has waiting timers checked again and the delayed ones counted, if a record may have cancelled them. The log ends
+    /// at `end`.
     pub(crate) fn sweep_timers(&mut self, end: Offset, now: Instant) {
-        self.sweep.advance(end, &self.jobs, now);
+        let has_new_records = self.sweep.advance(end, &self.jobs, now);
+        if has_new_records {
+            self.intake.request_count();
+        }
     }
 
     /// Lets a timer be leased if it `is_last` of its key, and otherwise finishes it. Returns whether it is finished.
@@ -274,14 +318,14 @@ impl Backlog {
         }
     }
 
-    /// When [`Self::tick`] or [`Self::next_read`] has something to do, or a lease ends.
+    /// When [`Self::tick`] or [`Self::next_page`] has something to do, or a lease ends.
     pub(super) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let index = self.jobs.index();
         let timers = [index.leases.first(), index.backoffs.first().copied()].map(|first| first.map(|(at, _)| at));
         let due_at = index.not_due.first().map(|(due_ms, _)| clock.at_shared_ms(*due_ms));
-        let rescan_at = self.intake.rescan_at(clock).filter(|at| *at > clock.now);
+        let page_at = self.intake.page_at(self.room(), clock).filter(|at| *at > clock.now);
         let probe_at = self.jobs.unavailable.wake_at(clock.now);
-        timers.into_iter().chain([due_at, rescan_at, probe_at]).flatten().min()
+        timers.into_iter().chain([due_at, page_at, probe_at]).flatten().min()
     }
 
     /// The job of that kind which is leased next, if the window and the state have room for its lease.
@@ -374,6 +418,7 @@ impl Backlog {
     }
 
     /// Finishes the records that retention has removed, and returns their number. A worker may still settle a leased one.
+    /// The delayed ranges follow with the next page, because only the index knows how many of their records are left.
     pub(crate) fn truncate(&mut self, log_start: Offset) -> u64 {
         self.recheck_from.take_if(|from| *from < log_start);
         let offset = self.offset();
@@ -387,8 +432,7 @@ impl Backlog {
         let gone_jobs = self.jobs.within(offset..log_start).filter(|(_, job)| is_gone(job));
         let gone_offsets: Vec<Offset> = gone_jobs.map(|(offset, _)| offset).collect();
 
-        let mut dropped = self.drop_delayed_below(log_start);
-
+        let mut dropped = 0;
         let never_read = self.jobs.skip(offset..log_start);
         for (start, end) in never_read.iter() {
             self.removed.insert(start, end);
@@ -407,28 +451,11 @@ impl Backlog {
         dropped
     }
 
-    /// Drops the delayed records below `log_start`, and notes them in `removed`. Returns how many there were, at most.
-    fn drop_delayed_below(&mut self, log_start: Offset) -> u64 {
-        for range in self.intake.delayed().iter().filter(|range| range.start < log_start && range.waiting > 0) {
-            let end = range.end.min(log_start);
-            // A range only counts its waiting records, so their offsets are known only if all its records wait.
-            let are_offsets_known = range.waiting == range.end.distance_from(range.start);
-            if are_offsets_known {
-                self.removed.insert(range.start, end);
-            } else {
-                self.removed.inexact_end = self.removed.inexact_end.max(end);
-            }
-        }
-
-        let has_range_below = self.intake.delayed().first().is_some_and(|range| range.start < log_start);
-        if has_range_below { self.intake.truncate(log_start) } else { 0 }
-    }
-
     pub(crate) fn counts(&self, clock: &Clock) -> Counts {
         let index = self.jobs.index();
-        // How many records of a delayed range are due is not known. While rescans keep up, next to none are.
-        let can_rescan = self.room() > 0 && self.intake.can_rescan();
-        let in_log = self.intake.delayed().iter().filter(|range| can_rescan || range.due_ms > clock.shared_ms);
+        // How many records of a delayed range are due is not known. While pages become jobs, next to none are.
+        let can_release = self.room() > 0 && self.intake.can_release();
+        let in_log = self.intake.delayed().iter().filter(|range| can_release || range.due_ms > clock.shared_ms);
         let in_memory = (index.backoffs.len() + index.not_due.len()) as u64;
         let delayed = in_memory + in_log.map(|range| range.waiting).sum::<u64>();
         Counts { leased: index.leases.len() as u64, delayed, given_up: index.given_up as u64 }

@@ -1,5 +1,6 @@
 //! Reads a queue's records from a partition: first their keys and times for the window, and later the records of each
-//! lease. The batches that were read last stay in memory, so that a batch is decompressed once for many workers.
+//! lease. The batches that were read last stay in memory, so that a batch is decompressed once for many workers. So do
+//! the delayed records that have just become due, which are scattered over the log.
 //!
 //! Invariant: a worker gets only the records that it has leased, byte for byte.
 
@@ -9,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::times::Times;
+use busbar_delivery::{delayed_ranges::DueKey, times::Times};
 use busbar_machine::partition::records::{OpenBatch, OpenError, RawRecord, is_thinned};
 use busbar_proto::{
     Offset, Reason, Refusal,
@@ -25,12 +26,16 @@ use tokio::{
 use twox_hash::XxHash64;
 
 use super::{
-    intake::{Chunk, Scanned},
+    intake::{Chunk, Page, PageRequest, Scanned},
     job::{Record, Timer, Undecodable},
 };
 use crate::{
     env::clock::deadline_after,
-    partition::{Replica, reader::Isolation},
+    partition::{
+        Replica,
+        due_index::{DueQuery, DueRange},
+        reader::Isolation,
+    },
 };
 
 /// The cache size of one partition. A batch that takes more than half of the cache is not kept.
@@ -39,6 +44,8 @@ const CACHED_BATCH_OVERHEAD_BYTES: usize = 512;
 /// How long a batch is kept. Until then, a record that compaction has removed may still be leased.
 const CACHE_TIME: Duration = Duration::from_secs(10);
 const READ_BYTES_MAX: usize = 256 << 10;
+/// The bytes of the records in a page. They should fit into the cache until they are leased.
+const PAGE_BYTES_MAX: usize = CACHE_BYTES_MAX / 4;
 const READ_BYTES_PER_RECORD: usize = 1 << 10;
 /// The most reads with which the search for a timestamp passes markers, aborted records and compacted batches.
 const TIMESTAMP_READS_MAX: usize = 16;
@@ -50,15 +57,30 @@ struct Batch {
     open: Option<Arc<OpenBatch>>,
 }
 
-#[derive(Default)]
-struct Cache {
-    by_offset: BTreeMap<Offset, Batch>,
+struct Cache<T> {
+    by_offset: BTreeMap<Offset, T>,
     /// Oldest first, each with the time of its removal and its bytes.
     order: VecDeque<(Offset, Instant, OwnedSemaphorePermit)>,
     bytes: usize,
 }
 
-impl Cache {
+impl<T> Cache<T> {
+    fn new() -> Self {
+        Self { by_offset: BTreeMap::new(), order: VecDeque::new(), bytes: 0 }
+    }
+
+    /// Adds an item of `size` bytes in place of the oldest ones, unless the node's `budget` has no room.
+    fn keep(&mut self, offset: Offset, item: T, size: usize, budget: &Arc<Semaphore>) {
+        self.remove_while(|cache, _| cache.bytes + size > CACHE_BYTES_MAX || budget.available_permits() < size);
+        if !self.by_offset.contains_key(&offset)
+            && let Ok(permit) = budget.clone().try_acquire_many_owned(size as u32)
+        {
+            self.by_offset.insert(offset, item);
+            self.order.push_back((offset, deadline_after(CACHE_TIME), permit));
+            self.bytes += size;
+        }
+    }
+
     fn remove_while(&mut self, condition: impl Fn(&Self, Instant) -> bool) {
         while self.order.front().is_some_and(|(_, until, _)| condition(self, *until))
             && let Some((offset, _, permit)) = self.order.pop_front()
@@ -92,7 +114,9 @@ pub(crate) struct RecordSummary {
 pub(crate) struct Batches {
     pub(crate) replica: Arc<Replica>,
     budget: Arc<Semaphore>,
-    cache: Mutex<Cache>,
+    cache: Mutex<Cache<Batch>>,
+    /// A batch for each record of the last pages.
+    due_records: Mutex<Cache<Bytes>>,
     /// The partition is one of a queue's replay topic. A replay is wanted whatever has happened to its key, so it is no
     /// timer.
     pub(crate) has_replays: bool,
@@ -102,7 +126,7 @@ pub(crate) struct Batches {
 
 impl Batches {
     pub(crate) fn new(replica: Arc<Replica>, budget: Arc<Semaphore>) -> Self {
-        Self { replica, budget, cache: Mutex::default(), has_replays: false, enables_timers: false }
+        Self { replica, budget, cache: Mutex::new(Cache::new()), due_records: Mutex::new(Cache::new()), has_replays: false, enables_timers: false }
     }
 
     pub(crate) fn has_timers(&self) -> bool {
@@ -118,6 +142,7 @@ impl Batches {
 
     pub(crate) fn remove_old(&self, now: Instant) {
         self.cache.lock().remove_while(|_, until| until <= now);
+        self.due_records.lock().remove_while(|_, until| until <= now);
     }
 
     /// Batches from the one with `from` on, and the offset up to which the log was searched.
@@ -177,22 +202,10 @@ impl Batches {
         };
         if let Some(open) = to_cache {
             let size = stored_bytes + open.bytes();
-            self.keep(Batch { header: *header, bytes, open: Some(open) }, size);
+            let batch = Batch { header: *header, bytes, open: Some(open) };
+            self.cache.lock().keep(header.base_offset, batch, size, &self.budget);
         }
         Ok(Ok(result))
-    }
-
-    fn keep(&self, batch: Batch, size: usize) {
-        let mut cache = self.cache.lock();
-        let offset = batch.header.base_offset;
-        cache.remove_while(|cache, _| cache.bytes + size > CACHE_BYTES_MAX || self.budget.available_permits() < size);
-        if !cache.by_offset.contains_key(&offset)
-            && let Ok(permit) = self.budget.clone().try_acquire_many_owned(size as u32)
-        {
-            cache.by_offset.insert(offset, batch);
-            cache.order.push_back((offset, deadline_after(CACHE_TIME), permit));
-            cache.bytes += size;
-        }
     }
 
     /// Reads the keys and times of at most `limit` records. Cancel safe.
@@ -218,6 +231,56 @@ impl Batches {
             }
         }
         Ok(Chunk { offsets: from..next, records })
+    }
+
+    /// Asks the index of due times, and reads the keys and times of the due records. `None` if the log start has moved,
+    /// because the page could then pass lost records without counting them. Cancel safe.
+    pub(crate) async fn page(&self, request: &PageRequest) -> Result<Option<Page>, Refusal> {
+        let PageRequest { query, limit, wants_counts, log_start } = request;
+        let ranges = query.ranges.iter().map(|it| DueRange { start: it.start, end: it.end, due_ms: it.due_ms }).collect();
+        let index = self.replica.due_index();
+        let asked = DueQuery { ranges, until_ms: query.until_ms, limit: *limit, wants_counts: *wants_counts };
+        let stable_end = self.end(Isolation::Committed);
+        let found = index.due(asked).await?;
+
+        let singles = if found.rows.is_empty() { Vec::new() } else { index.read(&found.rows, PAGE_BYTES_MAX).await? };
+        let mut records = Vec::with_capacity(singles.len());
+        for (row, single) in found.rows.iter().zip(singles) {
+            let key = DueKey { due_ms: row.due_ms, offset: row.record.offset };
+            let record = match single {
+                Some(single) => Some(self.open_due_record(key.offset, single.batch).await?),
+                None => None,
+            };
+            records.push((key, record));
+        }
+        if self.replica.bounds().0 != *log_start {
+            return Ok(None);
+        }
+
+        let next = found.next.map(|next| DueKey { due_ms: next.due_ms, offset: next.offset });
+        let remaining: Vec<_> = found.remaining.iter().map(|it| (it.start, it.count)).collect();
+        // An index that is behind may still count a timer that a later record has cancelled.
+        let is_count_final = found.covered_end >= stable_end || !self.has_timers();
+        let waiting = found.remaining.iter().map(|it| it.count.filter(|_| is_count_final)).sum();
+        let is_whole = records.len() == found.rows.len();
+        Ok(Some(Page { summary: query.summary(found.covered_end, next, &remaining), records, is_whole, waiting }))
+    }
+
+    /// Reads a batch that has only the record at `offset`, and keeps it for that record's lease.
+    async fn open_due_record(&self, offset: Offset, batch: Bytes) -> Result<Record, Refusal> {
+        let has_timers = self.has_timers();
+        let read = move |open: &OpenBatch| open.records_from(offset).next().map(|raw| scanned(raw, has_timers));
+        let opened = self.replica.set().opener().open(batch.clone(), read).await?;
+        let Some(found) = opened.ok().flatten().filter(|found| found.offset == offset) else {
+            return Err(Refusal::new(Reason::StorageCorrupt, format!("the due record at offset {offset} can't be decoded")));
+        };
+
+        let size = batch.len() + CACHED_BATCH_OVERHEAD_BYTES;
+        if size <= CACHE_BYTES_MAX / 2 {
+            // A slice would keep the whole buffer of its read.
+            self.due_records.lock().keep(offset, Bytes::copy_from_slice(&batch), size, &self.budget);
+        }
+        Ok(found.record)
     }
 
     /// The timestamp of [`Self::first_record`], if it has one.
@@ -264,6 +327,13 @@ impl Batches {
             let (log_start, _) = self.replica.bounds();
             loaded.missing.extend(take_below(&mut offsets, log_start));
             let Some(&first) = offsets.first() else { return Ok(loaded) };
+
+            let due_record = self.due_records.lock().by_offset.get(&first).cloned();
+            if let Some(batch) = due_record {
+                loaded.batches.push(batch);
+                offsets = &offsets[1..];
+                continue;
+            }
 
             let (batches, read_end) = self.read(first, Isolation::Uncommitted, offsets.len()).await?;
             for batch in &batches {

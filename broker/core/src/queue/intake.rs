@@ -1,20 +1,21 @@
 //! Reads records into a partition's jobs. Pure: it says where to read, and is given what was read.
 //!
-//! A record that is not due stays in the log, in a [delayed range](busbar_delivery::delayed_ranges). A rescan reads the
-//! ranges that are due.
+//! A record that is not due stays in the log, in a [delayed range](busbar_delivery::delayed_ranges). The
+//! partition's index of due times says which records of the ranges are due, one *page* at a time.
 //!
 //! Invariants:
 //! - the committed offset never passes a delayed range;
-//! - a delayed record does not become a job before an earlier one that is due no later.
+//! - a delayed record does not become a job before an earlier one that is due no later;
+//! - the ranges pass no offset that the index has not covered, and none that retention has removed without a count.
 
 use std::{ops::Range, time::Duration};
 
 use busbar_delivery::{
-    delayed_ranges::{DelayedRange, DelayedRanges, NEVER},
+    delayed_ranges::{DelayedRange, DelayedRanges, DueKey, DueQuery, NEVER, PageSummary},
     window::Clock,
 };
 use busbar_planted::{Bug, planted};
-use busbar_proto::Offset;
+use busbar_proto::{Offset, limits::DUE_RECORDS_MAX};
 use tokio::time::Instant;
 
 use super::{
@@ -25,10 +26,12 @@ use super::{
 /// The bounds of [`Intake::read_ahead`].
 const READ_AHEAD_MIN: usize = 500;
 const READ_AHEAD_MAX: usize = 5_000;
-/// The pause after a rescan grows with the records that it has read in vain, so that rescans take little CPU time.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_PER_RECORD: Duration = Duration::from_micros(10);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The pause after a page that has all due records. Records that are due close together then share a page and a commit.
+const PAGE_PAUSE: Duration = Duration::from_millis(10);
+/// The same if the index has not covered a range that is due.
+const UNCOVERED_PAUSE: Duration = Duration::from_millis(100);
+/// The least time between two counts of the waiting records.
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A record as it is read.
 #[derive(Debug)]
@@ -56,11 +59,27 @@ impl Chunk {
     }
 }
 
+/// A request to the index of due times.
 #[derive(Debug)]
-struct Rescan {
-    /// The rescan takes the records that are due by this time.
-    cutoff_ms: i64,
-    read_in_vain: u32,
+pub(crate) struct PageRequest {
+    pub(super) query: DueQuery,
+    /// The most records. With 0, the page only says what waits.
+    pub(super) limit: usize,
+    pub(super) wants_counts: bool,
+    /// The page is void if the log start has moved since.
+    pub(super) log_start: Offset,
+}
+
+/// The response to a [`PageRequest`].
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(super) summary: PageSummary,
+    /// The first due records, in the index's order. `None` stands for one that compaction has removed.
+    pub(super) records: Vec<(DueKey, Option<Record>)>,
+    /// Unset if the last of the index's rows were not read, because the others are large.
+    pub(super) is_whole: bool,
+    /// How many other records wait, if they were counted.
+    pub(super) waiting: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -74,10 +93,11 @@ pub(super) struct Intake {
     ranges: DelayedRanges,
     /// Whether the ranges differ from the last snapshot.
     pub(super) has_changed: bool,
-    rescan: Option<Rescan>,
+    /// No page is requested before this.
     paused_until: Instant,
-    /// New records and a rescan take turns.
-    has_rescanned_last: bool,
+    /// Whether the index may know of fewer waiting records than the ranges, and when it may be asked for their number.
+    needs_count: bool,
+    count_at: Instant,
 }
 
 impl Intake {
@@ -90,14 +110,20 @@ impl Intake {
             read_ahead: READ_AHEAD_MIN,
             ranges,
             has_changed: false,
-            rescan: None,
             paused_until: now,
-            has_rescanned_last: false,
+            // The first count also starts the index, so that it is ready when a record is due.
+            needs_count: true,
+            count_at: now,
         }
     }
 
     pub(super) fn delayed(&self) -> &[DelayedRange] {
         self.ranges.as_slice()
+    }
+
+    /// No delayed record is due before this.
+    pub(super) fn earliest_ms(&self) -> i64 {
+        self.ranges.earliest_ms()
     }
 
     /// A lease has only records that are read, and each lease costs a commit. So large leases get room to grow,
@@ -107,13 +133,7 @@ impl Intake {
     }
 
     /// The offset within `readable` to read next, or at its end to wait at. `room` is how many jobs may be added.
-    pub(super) fn next_read(
-        &mut self,
-        jobs: &Jobs,
-        room: usize,
-        readable: Range<Offset>,
-        clock: &Clock,
-    ) -> Option<Offset> {
+    pub(super) fn next_read(&mut self, jobs: &Jobs, room: usize, readable: Range<Offset>) -> Option<Offset> {
         let Range { start, end } = readable;
         // Inherited jobs come first, and need no room.
         if let Some(&unread) = jobs.index().unread.range(start..).next()
@@ -128,47 +148,110 @@ impl Intake {
 
         self.next = jobs.first_unknown(self.next);
         let wants_new = jobs.index().new.len() + jobs.index().unchecked.len() < self.read_ahead && self.next >= start;
-        let new = wants_new.then_some(self.next);
-        let rescan = self.rescan_position(clock).filter(|position| *position >= start);
-        // The two take turns, but a rescan does not wait for records that are yet to be published.
-        let is_turn_of_new = self.has_rescanned_last && self.next < end;
-        if is_turn_of_new { new.or(rescan) } else { rescan.or(new) }
-    }
-
-    /// Starts, continues or ends a rescan.
-    fn rescan_position(&mut self, clock: &Clock) -> Option<Offset> {
-        if self.rescan.is_none() && self.rescan_at(clock).is_some_and(|at| at <= clock.now) {
-            self.ranges.rewind();
-            self.rescan = Some(Rescan { cutoff_ms: clock.shared_ms, read_in_vain: 0 });
-        }
-        let rescan = self.rescan.as_ref()?;
-        let position = self.ranges.rescan_position(rescan.cutoff_ms);
-        if position.is_none() {
-            self.paused_until = clock.now + (PAUSE_PER_RECORD * rescan.read_in_vain).clamp(PAUSE_MIN, PAUSE_MAX);
-            self.rescan = None;
-        }
-        position
-    }
-
-    /// When the next rescan starts, unless one is running.
-    pub(super) fn rescan_at(&self, clock: &Clock) -> Option<Instant> {
-        let due_ms = self.ranges.earliest_ms();
-        let is_possible = due_ms != NEVER && self.rescan.is_none() && self.can_rescan();
-        is_possible.then(|| clock.at_shared_ms(due_ms).max(self.paused_until))
+        wants_new.then_some(self.next)
     }
 
     /// Whether reading has passed all ranges. The records that an earlier leader has taken out of the ranges must
-    /// become jobs before any that a rescan finds.
-    pub(super) fn can_rescan(&self) -> bool {
+    /// become jobs before any that a page has.
+    pub(super) fn can_release(&self) -> bool {
         self.next >= self.ranges.end()
+    }
+
+    /// Notes that a record may have cancelled a waiting timer.
+    pub(super) fn request_count(&mut self) {
+        self.needs_count = true;
+    }
+
+    /// When to request the next page. `room` is how many jobs may be added.
+    pub(super) fn page_at(&self, room: usize, clock: &Clock) -> Option<Instant> {
+        let due_ms = Some(self.ranges.earliest_ms()).filter(|due_ms| *due_ms != NEVER)?;
+        let due_at = (room > 0 && self.can_release()).then(|| clock.at_shared_ms(due_ms));
+        let count_at = self.needs_count.then_some(self.count_at);
+        due_at.into_iter().chain(count_at).min().map(|at| at.max(self.paused_until))
+    }
+
+    /// The request that is due now. The caller has one request at a time.
+    pub(super) fn next_page(&mut self, room: usize, log_start: Offset, clock: &Clock) -> Option<PageRequest> {
+        let is_trimmed = self.delayed().first()?.start < log_start;
+        let page_at = if is_trimmed { Some(self.paused_until) } else { self.page_at(room, clock) };
+        page_at.filter(|at| *at <= clock.now)?;
+
+        // A loss is the difference of two counts, so no record is released between them.
+        let limit = if is_trimmed || !self.can_release() { 0 } else { room.min(DUE_RECORDS_MAX) };
+        let wants_counts = is_trimmed || (self.needs_count && self.count_at <= clock.now);
+        let query = self.ranges.query(self.ranges.end(), clock.shared_ms)?;
+        if wants_counts {
+            // A record that comes during the request asks for the next count.
+            self.needs_count = false;
+            self.count_at = clock.now + COUNT_INTERVAL;
+        }
+        Some(PageRequest { query, limit, wants_counts, log_start })
+    }
+
+    /// Gives up the delayed records below the log start. Returns how many there were, and the offsets around them.
+    ///
+    /// The index has deleted their rows, so they are those that its count lacks. Without a count, this is the most that
+    /// there can have been.
+    pub(super) fn drop_trimmed(&mut self, request: &PageRequest, page: &Page) -> Option<(u64, Range<Offset>)> {
+        let start = self.delayed().first().map(|first| first.start).filter(|start| *start < request.log_start)?;
+        let offsets = start..request.log_start.min(self.ranges.end());
+        let waited: u64 = request.query.ranges.iter().map(|range| range.waiting).sum();
+
+        self.has_changed = true;
+        let estimate = self.ranges.truncate(request.log_start);
+        let lost = page.waiting.map_or(estimate, |waiting| waited.saturating_sub(waiting));
+        Some((lost.min(offsets.end.distance_from(start)), offsets))
+    }
+
+    /// Makes jobs of a page's records, and returns their offsets. Call [`Self::drop_trimmed`] first.
+    ///
+    /// New records may have taken the request's room meanwhile. The page's records become jobs anyway, because they
+    /// would always lose that race in a queue with a backlog.
+    pub(super) fn insert_page(&mut self, request: &PageRequest, page: Page, jobs: &mut Jobs, now: Instant) -> Vec<Offset> {
+        let before = self.delayed().to_vec();
+        let mut read = Vec::new();
+        for (key, record) in page.records {
+            if self.ranges.release(&page.summary, key)
+                && jobs.get(key.offset).is_none()
+                && let Some(record) = record
+            {
+                jobs.add(key.offset, record, Phase::Due { turn: 0 });
+                read.push(key.offset);
+            }
+        }
+        if page.is_whole {
+            self.ranges.finish_page(&page.summary);
+        }
+        self.has_changed |= self.delayed() != before;
+
+        // The index searches only so far for the first record that waits, so the next page may move the offset further.
+        let start_of = |ranges: &[DelayedRange]| ranges.first().map(|first| first.start);
+        let has_moved = start_of(self.delayed()) != start_of(&before);
+        let lacks_count = request.wants_counts && (page.waiting.is_none() || !page.is_whole);
+        self.needs_count |= has_moved || lacks_count;
+
+        let queried_end = request.query.ranges.last().map_or(Offset::ZERO, |last| last.end);
+        let pause = if !page.is_whole || page.summary.has_more() {
+            Duration::ZERO
+        } else if self.ranges.earliest_ms_below(queried_end) <= request.query.until_ms {
+            UNCOVERED_PAUSE
+        } else {
+            PAGE_PAUSE
+        };
+        self.paused_until = now + pause;
+        read
+    }
+
+    /// Notes that a request has got no page, and is not to be repeated before `retry_at`.
+    pub(super) fn page_failed(&mut self, request: &PageRequest, retry_at: Instant) {
+        self.needs_count |= request.wants_counts;
+        self.paused_until = retry_at;
     }
 
     /// Takes from a chunk what is wanted, but at most `room` new jobs. Returns the jobs that have got their records.
     pub(super) fn insert(&mut self, chunk: &Chunk, jobs: &mut Jobs, room: usize, clock: &Clock) -> Vec<Offset> {
         let mut read = complete_inherited(chunk, jobs);
         let jobs_max = jobs.len().saturating_add(room);
-        self.has_rescanned_last = false;
-        self.insert_due(chunk, jobs, jobs_max, &mut read);
         self.insert_unknown(chunk, jobs, jobs_max, &mut read, clock);
         read
     }
@@ -203,37 +286,13 @@ impl Intake {
         self.skip_to(chunk.offsets.end, jobs);
     }
 
-    /// Continues a running rescan within `chunk`: the delayed records that are due become jobs, and are added to
-    /// `read`.
-    fn insert_due(&mut self, chunk: &Chunk, jobs: &mut Jobs, jobs_max: usize, read: &mut Vec<Offset>) {
-        let Some(Rescan { cutoff_ms, read_in_vain }) = &mut self.rescan else { return };
-        while jobs.len() < jobs_max
-            && let Some(position) = self.ranges.rescan_position(*cutoff_ms).filter(|at| chunk.offsets.contains(at))
-        {
-            self.has_changed = true;
-            self.has_rescanned_last = true;
-            let Some(Scanned { offset, due_ms, record }) = chunk.from(position).first() else {
-                return self.ranges.rescan_skip_to(chunk.offsets.end, *cutoff_ms);
-            };
-
-            // This call moves the rescan's position on, so the loop ends.
-            let has_become_due = self.ranges.rescan(*offset, *due_ms, *cutoff_ms);
-            if has_become_due && jobs.get(*offset).is_none() {
-                jobs.add(*offset, record.clone(), Phase::Due { turn: 0 });
-                read.push(*offset);
-            } else {
-                *read_in_vain = read_in_vain.saturating_add(1);
-            }
-        }
-    }
-
     /// Makes a job of a record that this leader reads for the first time, or leaves the record in a delayed range.
     fn insert_new(&mut self, scanned: &Scanned, jobs: &mut Jobs, clock: &Clock) {
         let Scanned { offset, due_ms, ref record } = *scanned;
         let Some(due_ms) = due_ms else { return jobs.add(offset, record.clone(), Phase::Due { turn: 0 }) };
         let is_early = due_ms > clock.shared_ms;
 
-        // Below `inherited_end`, a new range would span records that an earlier leader has finished, and a rescan could
+        // Below `inherited_end`, a new range would span records that an earlier leader has finished, and a page could
         // deliver them again. So a delayed record there waits in memory.
         let may_stay_in_log = offset >= self.inherited_end;
         // A record that is due stays in the log too if an earlier record there is due no later. That keeps their order.
@@ -246,8 +305,10 @@ impl Intake {
         }
 
         if stays_in_log {
-            // The record counts as done until a rescan finds it.
+            // The record counts as done until a page has it.
             jobs.mark_done(offset, offset.advance(1));
+            // A timer may have been cancelled before it was read.
+            self.needs_count |= record.timer.is_some();
         } else {
             jobs.add(offset, record.clone(), if is_early { Phase::NotDue { due_ms } } else { Phase::Due { turn: 0 } });
         }
@@ -259,12 +320,6 @@ impl Intake {
             jobs.skip(self.next..offset);
             self.next = offset;
         }
-    }
-
-    /// Gives up the delayed records below the log start. Returns how many there were, at most.
-    pub(super) fn truncate(&mut self, log_start: Offset) -> u64 {
-        self.has_changed = true;
-        self.ranges.truncate(log_start)
     }
 }
 

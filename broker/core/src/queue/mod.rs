@@ -7,7 +7,7 @@
 //! | `request` | what workers ask for, and get |
 //! | `job`, `jobs` | one job; a partition's jobs, by what they wait for (pure) |
 //! | `dense` | the sets and the map that hold them (pure) |
-//! | `intake` | which records to read next, and the delayed ones that wait in the log (pure) |
+//! | `intake` | which records to read next, and when to ask the index for the delayed ones (pure) |
 //! | `saver` | turns the jobs into commits, and back (pure) |
 //! | `backlog` | those three together: all that outlasts a leader (pure) |
 //! | `sweep` | which waiting timers to check again (pure) |
@@ -21,7 +21,7 @@
 //! | `policies` | applies changed policies and settings to running leases and delays; finds a stalled canary (pure) |
 //! | `state` | a queue's partitions on this node, and the requests that wait for records |
 //! | `table` | the node's queues, and their memory budget |
-//! | `batches` | reads the keys and times of records, and the records of a lease |
+//! | `batches` | reads the keys and times of records, the pages of due records, and the records of a lease |
 
 mod backlog;
 mod batches;
@@ -50,6 +50,7 @@ pub(crate) use self::{
     backlog::GivenUp,
     batches::{Batches, RecordSummary},
     inspection::inspect,
+    intake::PageRequest,
     job::{Lessee, Timer},
     outage::OutageReport,
     partition::QueuePartition,

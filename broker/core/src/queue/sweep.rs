@@ -34,13 +34,16 @@ impl Sweep {
         self.pending.remove(&offset);
     }
 
-    /// Chooses among the next jobs the timers whose checks are older than the last record.
-    pub(super) fn advance(&mut self, end: Offset, jobs: &Jobs, now: Instant) {
-        if end != self.end {
+    /// Chooses among the next jobs the timers whose checks are older than the last record. Returns whether the log
+    /// has grown since the last call.
+    pub(super) fn advance(&mut self, end: Offset, jobs: &Jobs, now: Instant) -> bool {
+        let has_grown = end != self.end;
+        if has_grown {
             self.end = end;
             self.written_at = now;
         }
         self.choose(jobs, Some(self.written_at));
+        has_grown
     }
 
     /// Chooses all timers among the jobs from `offset` on, which was found to be replaced. Timers are often cancelled

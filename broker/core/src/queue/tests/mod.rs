@@ -5,6 +5,7 @@ mod leases;
 mod model;
 mod outage;
 mod policies;
+mod scheduled;
 mod shares;
 mod timers;
 
@@ -16,6 +17,7 @@ use std::{
 };
 
 use busbar_delivery::{
+    delayed_ranges::DueKey,
     queue_state::SavedQueue,
     window::{BackoffPolicy, Clock, Expired},
 };
@@ -25,7 +27,7 @@ use bytes::Bytes;
 
 use super::{
     Action, QueuePartition, Settled, Settlement, Want, WorkerKind,
-    intake::{Chunk, Scanned},
+    intake::{Chunk, Page, PageRequest, Scanned},
     job::{Record, Timer},
     request::Room,
     settings::{DeadLetterTarget, PartitionSettings, Rules},
@@ -48,6 +50,14 @@ struct Logged {
     due_ms: Option<i64>,
     is_compacted: bool,
     timer: Option<Timer>,
+    /// The record is a timer that the index of due times has dropped.
+    is_cancelled: bool,
+}
+
+impl Logged {
+    fn record(self) -> Record {
+        Record { bytes: 10, key: self.key, timer: self.timer.map(Box::new), ..Record::default() }
+    }
 }
 
 /// A partition's log, its leader and its last commit. A worker's number is also the id of its leases.
@@ -56,6 +66,11 @@ struct Fixture {
     log_start: Offset,
     /// The records below this offset are in a bucket that hangs.
     readable_from: Offset,
+    /// The index of due times says nothing about the offsets from this one on.
+    indexed_end: Offset,
+    /// The rows of all pages so far, and the pages.
+    paged_rows: usize,
+    pages: usize,
     settings: PartitionSettings,
     rules: Rules,
     committed: Committed,
@@ -96,6 +111,9 @@ impl Fixture {
             log: keys.into_iter().map(|key| Logged { key, ..Logged::default() }).collect(),
             log_start: Offset::ZERO,
             readable_from: Offset::ZERO,
+            indexed_end: Offset::new(u64::MAX),
+            paged_rows: 0,
+            pages: 0,
             partition: QueuePartition::new(&committed, settings.clone(), Arc::new(rules.clone()), &clock),
             settings,
             rules,
@@ -117,19 +135,64 @@ impl Fixture {
 
     /// Does what the leader's task does, until there is nothing to read.
     fn read(&mut self) {
-        let end = Offset::new(self.log.len() as u64);
         self.partition.backlog.configure(self.settings.clone());
         self.partition.follow(&Arc::new(self.rules.clone()));
         self.partition.tick(&mut self.workers, &self.clock);
+        self.partition.backlog.truncate(self.log_start);
+        self.read_log();
+
+        while let Some(request) = self.partition.backlog.next_page(self.log_start, &self.clock) {
+            let Some(page) = self.page(&request) else {
+                return self.partition.backlog.page_failed(&request, self.clock.now);
+            };
+            self.pages += 1;
+            self.paged_rows += page.records.len();
+            self.partition.backlog.insert_page(&request, page, &self.clock);
+        }
+    }
+
+    /// Does what the index of due times does. `None` if a due record is in the bucket.
+    fn page(&self, request: &PageRequest) -> Option<Page> {
+        let PageRequest { query, limit, wants_counts, .. } = request;
+        let mut rows = Vec::new();
+        for range in &query.ranges {
+            for offset in range.start.max(self.log_start).get()..range.end.min(self.indexed_end).get() {
+                let Logged { due_ms, is_cancelled, .. } = self.log[offset as usize];
+                let waiting_ms = due_ms.filter(|due_ms| *due_ms >= range.due_ms && !is_cancelled);
+                rows.extend(waiting_ms.map(|due_ms| DueKey { due_ms, offset: Offset::new(offset) }));
+            }
+        }
+        rows.sort_unstable();
+        let (due, rest) = rows.split_at(rows.iter().take(*limit).take_while(|row| row.due_ms <= query.until_ms).count());
+        if due.iter().any(|row| row.offset < self.readable_from) {
+            return None;
+        }
+
+        let mut remaining = Vec::new();
+        for range in &query.ranges {
+            let offsets = rest.iter().map(|row| row.offset).filter(|offset| range.may_hold(*offset));
+            let is_counted = *wants_counts && range.end <= self.indexed_end;
+            let end = range.end.min(self.indexed_end).max(range.start);
+            remaining.push((offsets.clone().min().unwrap_or(end), is_counted.then(|| offsets.count() as u64)));
+        }
+        let record_of = |row: &DueKey| Some(self.log[row.offset.get() as usize]).filter(|it| !it.is_compacted);
+        Some(Page {
+            summary: query.summary(self.indexed_end, rest.first().copied(), &remaining),
+            records: due.iter().map(|row| (*row, record_of(row).map(Logged::record))).collect(),
+            is_whole: true,
+            waiting: remaining.iter().map(|(_, count)| *count).sum(),
+        })
+    }
+
+    fn read_log(&mut self) {
+        let end = Offset::new(self.log.len() as u64);
         let backlog = &mut self.partition.backlog;
-        backlog.truncate(self.log_start);
-        while let Some(from) = backlog.next_read(self.readable_from..end, &self.clock).filter(|from| *from < end) {
+        while let Some(from) = backlog.next_read(self.readable_from..end).filter(|from| *from < end) {
             let present = (from.get()..end.get()).filter(|at| !self.log[*at as usize].is_compacted);
             let offsets = from..present.clone().nth(backlog.read_limit()).map_or(end, Offset::new);
             let records = present.take(backlog.read_limit()).map(|at| {
-                let Logged { key, due_ms, timer, .. } = self.log[at as usize];
-                let record = Record { bytes: 10, key, timer: timer.map(Box::new), ..Record::default() };
-                Scanned { offset: Offset::new(at), due_ms, record }
+                let logged = self.log[at as usize];
+                Scanned { offset: Offset::new(at), due_ms: logged.due_ms, record: logged.record() }
             });
             backlog.insert(&Chunk { offsets, records: records.collect() }, &self.clock);
         }

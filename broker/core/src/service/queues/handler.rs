@@ -166,6 +166,7 @@ impl QueueHandler {
             dropped_log: Default::default(),
             bucket_log: Default::default(),
             timer_log: Default::default(),
+            due_log: Default::default(),
             outage_log: Default::default(),
         });
         shared.node.tasks.spawn("resume queues", leader::resume_partitions(shared.clone()));

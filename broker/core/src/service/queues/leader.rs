@@ -32,7 +32,7 @@ use crate::{
     cluster::{floor, shards::locate},
     partition::{Replica, reader::Isolation},
     queue::{
-        Batches, Handle, LedPartition, LocalQueue, Memory, OutageReport, QueuePartition, Stage,
+        Batches, Handle, LedPartition, LocalQueue, Memory, OutageReport, PageRequest, QueuePartition, Stage,
         settings::{PartitionSettings, Rules, Settings, Start},
     },
     service::{groups::router::ShardRouter, policies::faults, topic_lookup::require_undisputed, views},
@@ -46,6 +46,8 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const USE_TIME: Duration = Duration::from_secs(2);
 /// How long a partition without unfinished records stays open after the last request for it.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(60);
+/// The pause after a read has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// What the task has to do next.
 struct Plan {
@@ -56,6 +58,8 @@ struct Plan {
     /// The most records of a read.
     read_limit: usize,
     isolation: Isolation,
+    /// A request for the delayed records that are due.
+    page: Option<PageRequest>,
     has_letters: bool,
     has_suspended_jobs: bool,
     has_unchecked_timers: bool,
@@ -264,6 +268,7 @@ impl Leader {
         let mut leadership = self.handle.batches.replica.group().watch_leadership();
         let mut remote_read = None;
         let mut local_read = None;
+        let mut paging: Option<BoxFuture<'_, ()>> = None;
         let mut resuming: Option<BoxFuture<'_, ()>> = None;
         let mut storing: Option<BoxFuture<'_, ()>> = None;
         let mut checking_timers: Option<BoxFuture<'_, ()>> = None;
@@ -271,9 +276,12 @@ impl Leader {
         let mut check_at = clock(&self.shared.node).now + CHECK_INTERVAL;
 
         loop {
-            let Some(plan) = self.step(shard) else { return reopen("the partition was closed") };
+            let Some(plan) = self.step(shard, paging.is_none()) else { return reopen("the partition was closed") };
             self.start_read(&mut remote_read, plan.remote_read, &plan);
             self.start_read(&mut local_read, plan.local_read, &plan);
+            if let Some(request) = plan.page {
+                paging = Some(Box::pin(self.read_page(request)));
+            }
             if plan.has_suspended_jobs && resuming.is_none() {
                 resuming = Some(Box::pin(self.try_resume()));
             }
@@ -303,6 +311,7 @@ impl Leader {
                 },
                 Some(()) = OptionFuture::from(remote_read.as_mut().map(|read| &mut read.done)) => remote_read = None,
                 Some(()) = OptionFuture::from(local_read.as_mut().map(|read| &mut read.done)) => local_read = None,
+                Some(()) = OptionFuture::from(paging.as_mut()) => paging = None,
                 Some(()) = OptionFuture::from(resuming.as_mut()) => resuming = None,
                 Some(()) = OptionFuture::from(storing.as_mut()) => storing = None,
                 Some(()) = OptionFuture::from(checking_timers.as_mut()) => checking_timers = None,
@@ -387,7 +396,7 @@ impl Leader {
     }
 
     /// Serves the requests that wait, asks for a commit, and plans the next reads. `None` if the partition is closed.
-    fn step(&self, shard: GroupId) -> Option<Plan> {
+    fn step(&self, shard: GroupId, may_request_page: bool) -> Option<Plan> {
         let node = &self.shared.node;
         let clock = clock(node);
         let mut state = self.queue.state.lock();
@@ -407,11 +416,13 @@ impl Leader {
         let isolation = backlog.settings.isolation;
         let end = self.handle.batches.end(isolation);
         let remote_only = self.handle.batches.replica.remote_only();
-        let from = backlog.next_read(Offset::ZERO..end, &clock);
+        let from = backlog.next_read(Offset::ZERO..end);
         let remote_read = from.filter(|from| remote_only.contains(from));
-        let local_read = if remote_read.is_some() { backlog.next_read(remote_only.end..end, &clock) } else { from };
+        let local_read = if remote_read.is_some() { backlog.next_read(remote_only.end..end) } else { from };
+        let (log_start, _) = self.handle.batches.replica.bounds();
+        let page = if may_request_page { backlog.next_page(log_start, &clock) } else { None };
         let has_unchecked_timers = backlog.timers_to_check().next().is_some();
-        slot.is_behind = backlog.has_unchecked_timers() || from.is_some_and(|from| from < end);
+        slot.is_behind = backlog.has_unchecked_timers() || backlog.has_due_records(&clock) || from.is_some_and(|from| from < end);
 
         let needs_commit = backlog.is_dirty() || slot.needs_check;
         let plan = Plan {
@@ -419,6 +430,7 @@ impl Leader {
             local_read,
             read_limit: backlog.read_limit(),
             isolation,
+            page,
             has_letters: backlog.has_letters(),
             has_suspended_jobs: !backlog.awaited_records().is_empty(),
             has_unchecked_timers,
@@ -535,6 +547,29 @@ impl Leader {
         }
     }
 
+    /// Asks the index of due times, and inserts the due records. While it is unavailable, they wait. Cancel safe.
+    async fn read_page(&self, request: PageRequest) {
+        let node = &self.shared.node;
+        let result = self.handle.batches.page(&request).await;
+        if let Err(refusal) = &result
+            && self.shared.due_log.note(node.clock.now()).is_some()
+        {
+            let partition = self.handle.key.partition;
+            tracing::warn!(group = %self.queue.name, topic = %self.topic, %partition, %refusal, "a queue's scheduled jobs can't be read; retrying");
+        }
+
+        let clock = clock(node);
+        let mut lost = 0;
+        if let Some(QueuePartition { backlog, .. }) = self.queue.state.lock().partition(&self.handle) {
+            match result {
+                Ok(Some(page)) => lost = backlog.insert_page(&request, page, &clock),
+                Ok(None) => backlog.page_failed(&request, clock.now),
+                Err(_) => backlog.page_failed(&request, clock.now + RETRY_DELAY),
+            }
+        }
+        self.report_dropped(lost, "retention removed records that a queue had not finished");
+    }
+
     /// Waits for records from an offset on, and inserts them. Cancel safe.
     async fn read(&self, from: Offset, limit: usize, isolation: Isolation) {
         let batches = &self.handle.batches;
@@ -570,7 +605,7 @@ impl Leader {
                 if batches.replica.is_remote(from) {
                     self.report_bucket_failure(&refusal);
                 }
-                tokio::time::sleep(CHECK_INTERVAL / 4).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

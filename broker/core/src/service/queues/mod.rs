@@ -84,6 +84,8 @@ struct Shared {
     outage_log: LogRateLimiter,
     /// Limits the warnings about timers that wait for the key index.
     timer_log: LogRateLimiter,
+    /// Limits the warnings about scheduled jobs that wait for the index of due times.
+    due_log: LogRateLimiter,
 }
 
 impl Shared {
