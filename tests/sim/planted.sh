@@ -54,6 +54,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     stale-queue-commit | confirm-before-commit) option="--queues $light_load" ;;
     keys-ignore-in-flight | condition-before-duplicate | unconfirmed-mismatch) option="--keys $light_load" ;;
     compact-past-key-index | expire-renewed-key) option="--keys $light_load" ;;
+    trust-partial-due-index) option="--scheduled $light_load" ;;
     trim-before-upload | trust-failed-upload | sweep-new-objects) option=--remote ;;
     trim-unseen-copy | overlook-lost-objects) option=--drill=loss ;;
     overlook-lost-manifest) option=--drill=damaged-manifest ;;

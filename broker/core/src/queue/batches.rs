@@ -126,7 +126,14 @@ pub(crate) struct Batches {
 
 impl Batches {
     pub(crate) fn new(replica: Arc<Replica>, budget: Arc<Semaphore>) -> Self {
-        Self { replica, budget, cache: Mutex::new(Cache::new()), due_records: Mutex::new(Cache::new()), has_replays: false, enables_timers: false }
+        Self {
+            replica,
+            budget,
+            cache: Mutex::new(Cache::new()),
+            due_records: Mutex::new(Cache::new()),
+            has_replays: false,
+            enables_timers: false,
+        }
     }
 
     pub(crate) fn has_timers(&self) -> bool {
@@ -237,7 +244,8 @@ impl Batches {
     /// because the page could then pass lost records without counting them. Cancel safe.
     pub(crate) async fn page(&self, request: &PageRequest) -> Result<Option<Page>, Refusal> {
         let PageRequest { query, limit, wants_counts, log_start } = request;
-        let ranges = query.ranges.iter().map(|it| DueRange { start: it.start, end: it.end, due_ms: it.due_ms }).collect();
+        let ranges =
+            query.ranges.iter().map(|it| DueRange { start: it.start, end: it.end, due_ms: it.due_ms }).collect();
         let index = self.replica.due_index();
         let asked = DueQuery { ranges, until_ms: query.until_ms, limit: *limit, wants_counts: *wants_counts };
         let stable_end = self.end(Isolation::Committed);
@@ -272,7 +280,10 @@ impl Batches {
         let read = move |open: &OpenBatch| open.records_from(offset).next().map(|raw| scanned(raw, has_timers));
         let opened = self.replica.set().opener().open(batch.clone(), read).await?;
         let Some(found) = opened.ok().flatten().filter(|found| found.offset == offset) else {
-            return Err(Refusal::new(Reason::StorageCorrupt, format!("the due record at offset {offset} can't be decoded")));
+            return Err(Refusal::new(
+                Reason::StorageCorrupt,
+                format!("the due record at offset {offset} can't be decoded"),
+            ));
         };
 
         let size = batch.len() + CACHED_BATCH_OVERHEAD_BYTES;

@@ -207,7 +207,13 @@ impl Intake {
     ///
     /// New records may have taken the request's room meanwhile. The page's records become jobs anyway, because they
     /// would always lose that race in a queue with a backlog.
-    pub(super) fn insert_page(&mut self, request: &PageRequest, page: Page, jobs: &mut Jobs, now: Instant) -> Vec<Offset> {
+    pub(super) fn insert_page(
+        &mut self,
+        request: &PageRequest,
+        page: Page,
+        jobs: &mut Jobs,
+        now: Instant,
+    ) -> Vec<Offset> {
         let before = self.delayed().to_vec();
         let mut read = Vec::new();
         for (key, record) in page.records {

@@ -163,7 +163,8 @@ impl Fixture {
             }
         }
         rows.sort_unstable();
-        let (due, rest) = rows.split_at(rows.iter().take(*limit).take_while(|row| row.due_ms <= query.until_ms).count());
+        let (due, rest) =
+            rows.split_at(rows.iter().take(*limit).take_while(|row| row.due_ms <= query.until_ms).count());
         if due.iter().any(|row| row.offset < self.readable_from) {
             return None;
         }

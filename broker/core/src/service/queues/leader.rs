@@ -422,7 +422,8 @@ impl Leader {
         let (log_start, _) = self.handle.batches.replica.bounds();
         let page = if may_request_page { backlog.next_page(log_start, &clock) } else { None };
         let has_unchecked_timers = backlog.timers_to_check().next().is_some();
-        slot.is_behind = backlog.has_unchecked_timers() || backlog.has_due_records(&clock) || from.is_some_and(|from| from < end);
+        slot.is_behind =
+            backlog.has_unchecked_timers() || backlog.has_due_records(&clock) || from.is_some_and(|from| from < end);
 
         let needs_commit = backlog.is_dirty() || slot.needs_check;
         let plan = Plan {
