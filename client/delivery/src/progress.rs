@@ -194,13 +194,7 @@ impl Progress {
         let mut done: Ranges = self.done.within(self.offset, to).collect();
         done.insert(self.read_end, to);
 
-        // A range's times tell of each of its records whether it waits, so they also hold for a part of the range.
-        let cut = |range: &DelayedRange| DelayedRange {
-            end: range.end.min(to),
-            waiting: range.waiting_within(range.start, to),
-            ..*range
-        };
-        let delayed = self.delayed.iter().filter(|range| range.start < to).map(cut).collect();
+        let delayed = self.delayed.iter().filter_map(|range| range.within(Offset::ZERO, to)).collect();
         Self { offset: self.offset, done, delayed, read_end: to }
     }
 

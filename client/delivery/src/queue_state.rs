@@ -160,11 +160,9 @@ impl SavedQueue {
     /// A restore from a bucket cuts the state to the restored offsets. Otherwise new records beyond `end` could count
     /// as done.
     pub fn retain(&mut self, start: Offset, end: Offset) {
-        // It is not known which records of a cut range still wait, so all are read again.
+        self.delayed = self.delayed.iter().filter_map(|range| range.within(start, end)).collect();
+
         let mut unknown = Ranges::default();
-        for cut in self.delayed.extract_if(.., |range| range.start < start || range.end > end) {
-            unknown.insert(cut.start, cut.end);
-        }
         unknown.insert(Offset::ZERO, start);
         unknown.insert(end, Offset::new(u64::MAX));
 

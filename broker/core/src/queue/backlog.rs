@@ -190,8 +190,10 @@ impl Backlog {
     /// Schedules another read from `offset`, whose record compaction has removed. Otherwise a key's jobs would be found
     /// missing one by one.
     pub(super) fn recheck_from(&mut self, offset: Offset) {
-        self.recheck_from.get_or_insert(offset);
-        self.sweep.restart(offset, &self.jobs);
+        if self.recheck_from.is_none() {
+            self.recheck_from = Some(offset);
+            self.sweep.restart(offset, &self.jobs);
+        }
     }
 
     fn finish_compacted(&mut self, chunk: &Chunk) {

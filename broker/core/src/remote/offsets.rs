@@ -145,13 +145,8 @@ fn cut_state(state: &mut State, offset: Offset, end: Offset) {
     for (from, to) in state.done.iter() {
         done.insert(from.max(offset), to.min(end));
     }
-
-    // Delayed records count as done. It is not known which records of a cut range still wait, so all are read again.
-    let mut unread = Ranges::default();
-    for cut in state.delayed.extract_if(.., |range| range.start < offset || range.end > end) {
-        unread.insert(cut.start, cut.end);
-    }
-    state.done = done.without(&unread);
+    state.done = done;
+    state.delayed = state.delayed.iter().filter_map(|range| range.within(offset, end)).collect();
 
     state.delivered_up_to = state.delivered_up_to.max(offset).min(end);
     state.history.retain(|at, _| (offset..end).contains(at));
@@ -253,7 +248,7 @@ mod tests {
             (clamped.offset.get(), done, state.delivered_up_to.get(), state.history.len(), state.delayed.len())
         };
         assert_eq!(clamp(&committed, OffsetRange { start: at(0), end: at(100) }), committed);
-        assert_eq!(fitted(0, 50), (10, vec![(12, 20), (30, 40)], 50, 1, 0));
+        assert_eq!(fitted(0, 50), (10, vec![(12, 20), (30, 50)], 50, 1, 1));
         assert_eq!(fitted(15, 100), (15, vec![(15, 20), (30, 60)], 90, 1, 1));
         assert_eq!(fitted(0, 4), (4, vec![], 4, 0, 0));
     }

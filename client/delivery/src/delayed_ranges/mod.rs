@@ -55,6 +55,14 @@ impl DelayedRange {
         self.waiting.min(self.end.min(end).distance_from(self.start.max(start)))
     }
 
+    /// The part within `start..end`, if there is one. A range's times tell of each of its records whether it waits, so
+    /// they also hold for a part.
+    pub fn within(&self, start: Offset, end: Offset) -> Option<Self> {
+        let waiting = self.waiting_within(start, end);
+        let part = Self { start: self.start.max(start), end: self.end.min(end), waiting, ..*self };
+        (part.start < part.end).then_some(part)
+    }
+
     /// Whether a record may wait at `offset`.
     pub fn may_hold(&self, offset: Offset) -> bool {
         self.due_ms != NEVER && (self.start..self.end).contains(&offset)

@@ -45,6 +45,15 @@ fn the_stored_bytes_stay_the_same() {
 }
 
 #[test]
+fn a_delayed_range_that_is_cut_repeats_no_finished_record() {
+    let at = Offset::new;
+    let mut saved = example();
+    saved.retain(at(0), at(16));
+    assert_eq!(saved.delayed, [DelayedRange { end: at(16), waiting: 1, ..example().delayed[0] }]);
+    assert_eq!(saved.done.iter().collect::<Vec<_>>(), [(at(14), at(16))]);
+}
+
+#[test]
 fn equal_neighbours_are_each_stored() {
     let mut saved = example();
     let leased = saved.jobs[&Offset::new(12)].clone();
@@ -101,7 +110,7 @@ fn the_counts_of_delayed_records_can_be_added() {
     let mut saved = example();
     saved.delayed.push(DelayedRange {
         start: Offset::new(18),
-        end: Offset::new(19),
+        end: Offset::new(1 << 50),
         waiting: u64::MAX,
         ..saved.delayed[0]
     });
