@@ -21,7 +21,7 @@ use bootstrap::initialize_stored;
 use busbar_broker::{
     admission::Admission,
     cluster::{
-        Components, LocalNode, ReplicatedCatalog, due_times::DueTimeTable, floor, flush, leaders::Leaders,
+        Components, LocalNode, ReplicatedCatalog, due_times::DueTimeTable, surveyed::SurveyedBacklogs, floor, flush, leaders::Leaders,
         read_barrier, replicas::ReplicaTable, serving::Serving,
     },
     config::Config,
@@ -132,6 +132,7 @@ impl Node {
             remote: RemoteStore::new(buckets, &config, clock.clone(), tasks.clone()),
             leaders: Leaders::default(),
             due_times: DueTimeTable::default(),
+            surveyed: SurveyedBacklogs::default(),
             followers: Default::default(),
             replicas: ReplicaTable::default(),
             admission: Admission::new(&config, engine.clone(), clock.clone(), tasks.clone()),

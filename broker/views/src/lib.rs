@@ -34,6 +34,7 @@ pub mod rename;
 pub mod reporter;
 pub mod reset;
 pub mod restore;
+pub mod scheduled;
 pub mod skip;
 pub mod stored;
 pub mod text;

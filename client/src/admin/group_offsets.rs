@@ -5,7 +5,7 @@ use std::time::Duration;
 use busbar_proto::{
     filter::Filter,
     ops::{
-        CreateGroupRequest, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest, LiftEvictionsRequest,
+        CreateGroupRequest, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest, LiftEvictionsRequest, ListScheduledRequest, ListScheduledResponse,
         SetGroupFilterRequest, SkipRecordRequest, SkipRecordResponse,
     },
     v1::DescribeGroupResponse,
@@ -31,6 +31,17 @@ pub(super) fn skip(
     Box::pin(async move {
         let lookup = Lookup::Existing(&request.group);
         call_coordinator(cluster, "skip the record", lookup, &request).await
+    })
+}
+
+/// See [`Admin::list_scheduled`](crate::Admin::list_scheduled).
+pub(super) fn list_scheduled(
+    cluster: &Cluster,
+    request: ListScheduledRequest,
+) -> BoxFuture<'_, Result<ListScheduledResponse, ClientError>> {
+    Box::pin(async move {
+        let lookup = Lookup::Existing(&request.group);
+        call_coordinator(cluster, "list the scheduled records", lookup, &request).await
     })
 }
 

@@ -375,6 +375,18 @@ impl Admin {
         group_offsets::skip(&self.cluster, request).await
     }
 
+    /// Lists a page of the records that wait for their delivery time in a consumer group or a queue, by that time.
+    /// Retries are left out, and so are timers that were replaced or cancelled.
+    ///
+    /// # Errors
+    /// The caller may not read the topics, the group is a Kafka consumer group, or the feature level is below 15.
+    pub async fn list_scheduled(
+        &self,
+        request: ops::ListScheduledRequest,
+    ) -> Result<ops::ListScheduledResponse, ClientError> {
+        group_offsets::list_scheduled(&self.cluster, request).await
+    }
+
     /// Creates a consumer group unless it exists, so that [`Self::reset_group`] can set offsets before a member joins.
     ///
     /// # Errors

@@ -85,6 +85,7 @@ rpcs! {
     }
     ops::deliveries_client::DeliveriesClient::new {
         inspect_record(ops::InspectRecordRequest) -> ops::InspectRecordResponse;
+        list_scheduled(ops::ListScheduledRequest) -> ops::ListScheduledResponse;
     }
     ops::kafka_groups_client::KafkaGroupsClient::new {
         describe_kafka_groups(ops::DescribeKafkaGroupsRequest) -> ops::DescribeKafkaGroupsResponse;

@@ -1,4 +1,4 @@
-//! `busbar group list | describe | set | reset | skip | wait | evict | pause | resume | lift-rollback | delete`.
+//! `busbar group list | describe | scheduled | set | reset | skip | wait | evict | pause | resume | lift-rollback | delete`.
 
 mod delete;
 mod evict;
@@ -7,6 +7,7 @@ mod forget;
 mod offsets;
 mod pause;
 mod queue;
+mod scheduled;
 mod select;
 mod settings;
 mod wait;
@@ -50,6 +51,11 @@ enum Command {
     /// The lag counts unfinished records that are due, and the markers, aborted records and held-back records that the
     /// group has not passed. A Kafka group has all partitions of its topics, and one without an offset counts from its start.
     Describe(DescribeArgs),
+    /// List the records that wait for their delivery time in a group or a queue, the next one first
+    ///
+    /// Retries are left out, and so are timers that were replaced or cancelled. The command needs the right to read
+    /// the topics.
+    Scheduled(scheduled::Args),
     /// Change a queue's settings and show them, or change a group's filter; neither need exist yet
     Set(Box<settings::Args>),
     /// Set a group's committed offsets, or start a new group at a position
@@ -137,6 +143,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::List(args) => list_groups(args).await?,
         Command::Describe(args) => describe(args).await?,
+        Command::Scheduled(args) => scheduled::run(args).await?,
         Command::Set(args) => settings::run(*args).await?,
         Command::Reset(args) => offsets::reset(args).await?,
         Command::Skip(args) => offsets::skip(args).await?,

@@ -1,4 +1,5 @@
-//! The delivery times that a coordinator has read from the partitions of its groups.
+//! The delivery times that a coordinator has read from the partitions of its groups, at feature level 14. From
+//! level 15 it asks their due indexes, so this goes when the floor rises.
 //!
 //! A commit does not list the delayed records that a member holds in memory, or that nobody has read. Only the log has
 //! their times, so the coordinator reads each unfinished record once. The times don't depend on the group.

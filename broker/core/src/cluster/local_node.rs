@@ -14,6 +14,7 @@ use busbar_storage::{LogEngine, vfs::Vfs};
 use super::{
     catalog::ReplicatedCatalog,
     due_times::DueTimeTable,
+    surveyed::SurveyedBacklogs,
     floor,
     in_sync::Followers,
     leaders::Leaders,
@@ -83,6 +84,7 @@ pub struct Components {
     pub catalog: ReplicatedCatalog,
     pub leaders: Leaders,
     pub due_times: DueTimeTable,
+    pub surveyed: SurveyedBacklogs,
     pub followers: Followers,
     pub replicas: ReplicaTable,
     pub queues: QueueTable,

@@ -9,7 +9,7 @@
 //! | `refresh` | work that waiting callers share |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `known_bounds` | the bounds of any partition, from the local replica or the leader's report |
-//! | `unfinished`, `due_times` | the records of a partition that a group has not finished, and which of them are lag |
+//! | `unfinished`, `surveyed`, `due_times` | the records of a partition that a group has not finished, and which of them are lag |
 //! | `in_sync` | which followers have caught up with this node |
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
@@ -35,6 +35,7 @@
 mod catalog;
 mod catalog_trust;
 pub mod due_times;
+pub mod surveyed;
 pub mod floor;
 pub mod flush;
 pub(crate) mod healing;

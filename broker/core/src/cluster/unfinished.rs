@@ -15,13 +15,16 @@ use busbar_machine::{
 use busbar_proto::{Offset, PartitionId, TopicId, limits::GROUP_PARTITIONS_MAX};
 
 use super::due_times::DueTimes;
-use crate::partition::readable_end::LagBounds;
+use crate::partition::{due_index::Survey, readable_end::LagBounds};
 
 /// Due times are read until this many more records are due than delayed, so that an ordinary backlog is not read whole.
 const DUE_RECORDS_READ_MAX: u64 = 10_000;
 /// A running member rescans a delayed range within this time after its first record is due. Until then, the others
 /// count as delayed without being read.
 const RESCAN_TIME_MS: i64 = 5_000;
+
+/// A survey covers this many parts of the unfinished offsets. The records of further ones count as lag.
+const SURVEYED_PARTS_MAX: usize = 2_048;
 
 /// The records of one partition that a group has not finished.
 #[derive(Debug, Default)]
@@ -33,7 +36,7 @@ pub(crate) struct Unfinished {
 }
 
 /// The unfinished records of one partition at one time.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
     /// The records that are due.
     pub(crate) lag: u64,
@@ -43,8 +46,17 @@ pub(crate) struct Backlog {
     pub(crate) oldest: Option<Offset>,
     /// Since when a record in those ranges has been due.
     pub(crate) due_since_ms: Option<i64>,
-    /// The offsets whose due times should be read.
+    /// After a survey, the records that wait in each of the commit's delayed ranges.
+    pub(crate) waiting: Vec<u64>,
+    /// At feature level 14, the offsets whose due times should be read.
     pub(crate) unread: Vec<(Offset, Offset)>,
+}
+
+impl Backlog {
+    /// Whether a survey has found more than the commit and the bounds tell.
+    pub(super) fn has_scheduled_records(&self) -> bool {
+        self.delayed > 0 || !self.waiting.is_empty()
+    }
 }
 
 impl Unfinished {
@@ -72,7 +84,58 @@ impl Unfinished {
         Self { records: progress.unfinished_within(start, end), start, end, progress }
     }
 
-    /// Divides the records by their due times.
+    /// Whether no record is unfinished, whatever a survey would find.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.records == 0 && self.ranges().all(|range| range.start == range.end)
+    }
+
+    /// Each of the commit's delayed ranges, cut to the retained offsets. Some may then be empty.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = DelayedRange> {
+        let cut = move |offset: Offset| offset.clamp(self.start, self.end);
+        let ranges = self.progress.delayed().iter();
+        ranges.map(move |range| DelayedRange { start: cut(range.start), end: cut(range.end), ..*range })
+    }
+
+    /// The offsets in which every record is unfinished. The last part has those that nobody has read, so it always stays.
+    pub(crate) fn parts(&self) -> Vec<(Offset, Offset)> {
+        let mut parts: Vec<_> = self.progress.unfinished_parts(self.start, self.end).iter().collect();
+        if parts.len() > SURVEYED_PARTS_MAX {
+            parts.drain(SURVEYED_PARTS_MAX - 1..parts.len() - 1);
+        }
+        parts
+    }
+
+    /// Divides the records by what the partition's due index has found in [`Self::ranges`] and [`Self::parts`].
+    pub(crate) fn surveyed(&self, survey: &Survey, now_ms: i64) -> Backlog {
+        let parts = self.progress.unfinished_parts(self.start, self.end);
+        let mut records = offsets_in(parts.iter());
+        let mut delayed = survey.delayed_in_parts;
+        let mut waiting = Vec::new();
+        for (index, range) in self.ranges().enumerate() {
+            // The commit's own count includes the timers that were cancelled since, so it only stands in.
+            let known = |counts: &[Option<u64>]| counts.get(index).copied().flatten();
+            let not_due = known(&survey.delayed);
+            let committed = range.waiting_within(range.start, range.end);
+            let in_range = known(&survey.waiting).unwrap_or(committed.max(not_due.unwrap_or(0)));
+
+            // The index counts within a few rounds. Until then, a range that a member keeps up with is no lag.
+            let is_kept_up = now_ms.saturating_sub(range.due_ms) < RESCAN_TIME_MS;
+            delayed += not_due.unwrap_or(if is_kept_up { in_range } else { 0 }).min(in_range);
+            records += in_range;
+            waiting.push(in_range);
+        }
+
+        let delayed = delayed.min(records);
+        let Survey { oldest, due_since_ms, .. } = *survey;
+        Backlog { lag: records - delayed, delayed, oldest, due_since_ms, waiting, unread: Vec::new() }
+    }
+
+    /// Divides the records by the commit alone.
+    pub(crate) fn unsurveyed(&self, now_ms: i64) -> Backlog {
+        Backlog { unread: Vec::new(), ..self.backlog(&DueTimes::default(), now_ms) }
+    }
+
+    /// Divides the records by the due times that were read from the log.
     pub(crate) fn backlog(&self, times: &DueTimes, now_ms: i64) -> Backlog {
         let mut backlog = Backlog::default();
         let mut due_and_read = 0;
@@ -225,9 +288,30 @@ mod tests {
             (400, 5, Some(0), Some(300)),
             (500, 6, Some(0), Some(300)),
         ] {
-            let want = Backlog { lag, delayed: 6 - lag, oldest: oldest.map(at), due_since_ms, unread: Vec::new() };
+            let want = Backlog { lag, delayed: 6 - lag, oldest: oldest.map(at), due_since_ms, ..Backlog::default() };
             assert_eq!(unfinished.backlog(&times, now_ms), want, "at {now_ms}");
         }
+    }
+
+    #[test]
+    fn a_survey_replaces_the_counts_of_the_commit() {
+        // 0 and 1 wait in a member, and nobody has read 20. Of ten timers in 5..15, seven are cancelled and one is due.
+        let at = Offset::new;
+        let mut state = State::fresh(at(0));
+        state.done.insert(at(2), at(20));
+        state.delayed.push(DelayedRange { start: at(5), end: at(15), released_before_ms: 0, due_ms: 300, waiting: 10 });
+        let unfinished = Unfinished::within(Progress::of(at(0), &state.encode(at(0))), at(0), at(21));
+        assert_eq!(unfinished.parts(), [(at(0), at(2)), (at(20), at(21))]);
+
+        let waiting = vec![Some(3)];
+        let delayed = vec![Some(2)];
+        let survey = Survey { waiting, delayed, delayed_in_parts: 2, oldest: Some(at(1)), due_since_ms: Some(300) };
+        let backlog = unfinished.surveyed(&survey, 400);
+        assert_eq!((backlog.lag, backlog.delayed, backlog.waiting), (2, 4, vec![3]));
+
+        let uncounted = Survey { waiting: vec![None], delayed: vec![None], ..survey };
+        assert_eq!(unfinished.surveyed(&uncounted, 400).delayed, 12);
+        assert_eq!(unfinished.surveyed(&uncounted, 300 + RESCAN_TIME_MS).lag, 11);
     }
 
     #[test]

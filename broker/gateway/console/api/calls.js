@@ -177,6 +177,10 @@ export const group = (name, query, signal) => request("GET", ["groups", name], {
 /** @type {(name: string) => Promise<Api.GroupPartition[]>} */
 export const groupPartitions = async (name) => (await list("partitions", ["groups", name], {})).partitions;
 
+/** @type {(name: string, limit: number, signal: AbortSignal) => Promise<{ records: Api.ScheduledRecord[], next: string | null }>} */
+export const scheduledRecords = (name, limit, signal) =>
+  request("GET", ["groups", name, "scheduled"], { query: { limit }, signal });
+
 /** @type {(name: string, json: object) => Promise<{ offsets: Api.Position[], skipped: number, repeated: number, warnings: string[] }>} */
 export const resetGroup = (name, json) => request("POST", ["groups", name, "reset"], { json });
 

@@ -295,6 +295,12 @@ export interface Group {
   unavailable?: { records: Int; reason: string | null } | null;
 }
 
+export interface ScheduledRecord extends Position {
+  due_ms: Int;
+  key: string | null;
+  key_base64: string | null;
+}
+
 export interface QueueCounts {
   waiting: Int | null;
   leased: Int | null;

@@ -12,6 +12,7 @@ use busbar_views::{
     position,
     queues::{self, QueueSettings},
     reset::{Reset, ResetOffset, SavedOffset, Selection, Target},
+    scheduled::{ScheduledOptions, ScheduledRecords},
     skip::{SkipOptions, SkippedRecord},
 };
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,7 @@ pub(super) fn router() -> OpenApiRouter<Gateway> {
         .routes(routes!(pause_group))
         .routes(routes!(resume_group))
         .routes(routes!(get_group, delete_group))
+        .routes(routes!(list_scheduled))
         .routes(routes!(reset_group))
         .routes(routes!(skip_record))
         .routes(routes!(forget_topic))
@@ -211,6 +213,29 @@ async fn reset_group(
         reset.apply(&admin, options.force).await?;
     }
     Ok(Json(reset))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ScheduledFilter {
+    /// Only the records of this topic.
+    topic: Option<String>,
+}
+
+/// List the scheduled records of a group or a queue
+///
+/// Retries are left out, and so are timers that were replaced or cancelled. It needs the right to read the topics.
+#[utoipa::path(get, path = "/v1/groups/{group}/scheduled", tag = "groups", params(GroupPath, ScheduledFilter, Paging),
+    responses((status = OK, description = "Records, by due time.", body = ScheduledRecords)))]
+async fn list_scheduled(
+    caller: Caller,
+    Path(path): Path<GroupPath>,
+    Query(filter): Query<ScheduledFilter>,
+    Query(paging): Query<Paging>,
+) -> Result<Json<ScheduledRecords>, Problem> {
+    let options = ScheduledOptions { topic: filter.topic, limit: paging.limit()? as u32, after: paging.after };
+    let admin = caller.client().admin();
+    Ok(Json(ScheduledRecords::list(&admin, &path.group, options).await?))
 }
 
 /// Give up one record in a group or a queue

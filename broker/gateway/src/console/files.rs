@@ -48,6 +48,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "pages/groups/list.js",
     "pages/groups/pause.js",
     "pages/groups/queue.js",
+    "pages/groups/scheduled.js",
     "pages/groups/settings.js",
     "pages/groups/stuck.js",
     "pages/index.js",

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use busbar_broker::service::{
     Broker,
-    groups::inspection::{InspectRecord, PollInspections},
+    groups::{inspection::{InspectRecord, PollInspections}, scheduled::ListScheduled},
     validate,
 };
 use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, Offset, PartitionId,
     ops::{
-        InspectRecordRequest, InspectRecordResponse, PollInspectionsRequest, PollInspectionsResponse,
+        InspectRecordRequest, InspectRecordResponse, ListScheduledRequest, ListScheduledResponse, PollInspectionsRequest, PollInspectionsResponse,
         deliveries_server::{Deliveries, DeliveriesServer},
     },
 };
@@ -47,6 +47,16 @@ impl Deliveries for DeliveriesService {
             offset: Offset::new(request.offset),
         };
         Ok(Response::new(self.broker.inspections.inspect(&context, request).await?))
+    }
+
+    async fn list_scheduled(
+        &self,
+        request: Request<ListScheduledRequest>,
+    ) -> Result<Response<ListScheduledResponse>, Status> {
+        let (context, ListScheduledRequest { group, topic, limit, after, .. }) = convert::split(request);
+        let topic = if topic.is_empty() { None } else { Some(validate::topic_name(&topic)?) };
+        let request = ListScheduled { group: validate::group_name(&group)?, topic, limit: limit as usize, after };
+        Ok(Response::new(self.broker.scheduled.list(&context, &request).await?))
     }
 
     async fn poll_inspections(

@@ -137,6 +137,7 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "GroupOffsets/SetGroupFilter", "group g, subscribe t", SetGroupFilterRequest { group: "g".into() };
         "Groups/DeleteGroup", "group h", v1::DeleteGroupRequest { group: "h".into() };
         "Deliveries/InspectRecord", "group g, publish t", InspectRecordRequest { group: "g".into(), topic: "t".into() };
+        "Deliveries/ListScheduled", "group g, subscribe t", ListScheduledRequest { group: "g".into(), topic: "t".into() };
         "Deliveries/PollInspections", "group g", PollInspectionsRequest { group: "g".into() };
         "Canaries/ReportOutcomes", "group g", ReportOutcomesRequest { group: "g".into() };
         "Canaries/ReportProgress", "group g", ReportOutcomesRequest { group: "g".into() };

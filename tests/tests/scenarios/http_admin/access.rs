@@ -59,6 +59,7 @@ const ROWS: &[(&str, &str, &str)] = &[
         r#"POST /v1/dead-letters/orders.dlq/replay {"all":true}"#,
     ),
     ("get_group", "group billing", "GET /v1/groups/billing"),
+    ("list_scheduled", "group billing, subscribe orders", "GET /v1/groups/billing/scheduled?topic=orders"),
     ("reset_group", "group billing, subscribe orders", r#"POST /v1/groups/billing/reset {"to":"0","force":true}"#),
     (
         "skip_record",

@@ -5,16 +5,16 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::{progress::Progress, state::State};
+use busbar_delivery::{progress::Progress, queue_state::SavedQueue, state::State};
 use busbar_machine::{
     catalog::Catalog,
     group::{Committed, PartitionKey, ResetEntry},
 };
-use busbar_proto::{GroupName, NodeId, Offset, PartitionId, TopicId, v1::describe_group_response::Partition};
+use busbar_proto::{GroupName, NodeId, Offset, PartitionId, TopicId, v1::{Committed as Described, describe_group_response::Partition}};
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::record_times;
+use super::{record_times, surveys};
 pub(crate) use crate::cluster::{
     known_bounds::bounds,
     unfinished::{Backlog, Unfinished, finished_offsets, missing_partitions},
@@ -22,7 +22,6 @@ pub(crate) use crate::cluster::{
 use crate::{
     cluster::{
         LocalNode,
-        due_times::DueTimes,
         unfinished::{progress_of, unreadable_range},
     },
     groups::Shard,
@@ -89,8 +88,23 @@ pub(super) async fn exclude_unreadable(node: &LocalNode, partitions: &mut [Parti
     }
 }
 
-/// Divides the unfinished records of each partition, after reading the due times that are missing. Cancel safe.
+/// Divides the unfinished records of each partition into lag and delayed records. Cancel safe.
 pub(crate) async fn backlogs(node: &LocalNode, partitions: &[(PartitionKey, Unfinished)]) -> Vec<Backlog> {
+    if !surveys::are_available(node) {
+        return backlogs_from_logs(node, partitions).await;
+    }
+
+    let surveys = Box::pin(surveys::take(node, partitions)).await;
+    let now_ms = node.clock.unix_ms();
+    let mut backlogs = Vec::with_capacity(partitions.len());
+    for ((_, unfinished), survey) in partitions.iter().zip(surveys) {
+        backlogs.push(survey.map_or_else(|| unfinished.unsurveyed(now_ms), |it| unfinished.surveyed(&it, now_ms)));
+    }
+    backlogs
+}
+
+/// The same at feature level 14, after reading the due times that are missing.
+async fn backlogs_from_logs(node: &LocalNode, partitions: &[(PartitionKey, Unfinished)]) -> Vec<Backlog> {
     let divide = || {
         let now_ms = node.clock.unix_ms();
         let mut backlogs = Vec::new();
@@ -128,14 +142,28 @@ pub(super) async fn add_backlogs(node: &LocalNode, partitions: &mut [Partition],
 
     let backlogs = if is_kafka_group {
         let now_ms = node.clock.unix_ms();
-        unfinished.iter().map(|(_, unfinished)| unfinished.backlog(&DueTimes::default(), now_ms)).collect()
+        unfinished.iter().map(|(_, unfinished)| unfinished.unsurveyed(now_ms)).collect()
     } else {
         backlogs(node, &unfinished).await
     };
     for (partition, backlog) in described.into_iter().zip(backlogs) {
         partition.delayed = if is_kafka_group { 0 } else { backlog.delayed };
         partition.oldest_due = backlog.oldest.map(Offset::get);
+        correct_waiting(partition, &backlog.waiting);
     }
+}
+
+/// Puts the surveyed counts into the delayed ranges of the state, in the response only. Clients compute the lag from
+/// that state, and would take the cancelled timers of a stopped group for lag.
+fn correct_waiting(partition: &mut Partition, waiting: &[u64]) {
+    let is_surveyed = |it: &&mut Described| !waiting.is_empty() && !SavedQueue::is_version_5(&it.state);
+    let Some(committed) = partition.committed.as_mut().filter(is_surveyed) else { return };
+    let offset = Offset::new(committed.offset);
+    let Ok(mut state) = State::decode(offset, &committed.state) else { return };
+    for (range, waiting) in state.delayed.iter_mut().zip(waiting) {
+        range.waiting = *waiting;
+    }
+    committed.state = state.encode(offset);
 }
 
 /// Keeps the states of a description within its size. Beyond [`WHOLE_STATES_BYTES_MAX`], a state has only its progress.

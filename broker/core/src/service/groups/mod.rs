@@ -13,6 +13,8 @@
 //! | `lag` | the partitions and offsets that count as lag |
 //! | `readers` | tells a requester whether a group has a member for its topic |
 //! | `record_times` | looks up the timestamps and delivery times of unfinished records |
+//! | `surveys` | asks the partitions' due indexes about a group's scheduled records |
+//! | `scheduled` | lists those records for an operator |
 //! | `authorized_admin` | the rights that those calls need |
 //! | `offset_changes` | the old and new offsets in audit records |
 //! | `edits` | skips one record, creates an empty group, and sets a filter |
@@ -46,5 +48,7 @@ pub mod replays;
 mod rereads;
 mod rewind;
 pub(super) mod router;
+pub mod scheduled;
 mod stored_offsets;
 mod subscription;
+pub(crate) mod surveys;

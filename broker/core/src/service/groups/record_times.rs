@@ -12,7 +12,7 @@ use busbar_proto::{NodeId, Offset, PartitionId, TopicId};
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::lag;
+use super::{lag, surveys};
 use crate::{cluster::LocalNode, queue::Batches};
 
 /// The most records in one lookup. Each record costs the read of a batch.
@@ -25,7 +25,7 @@ const SCAN_BYTES_MAX: usize = 4 << 20;
 const SCANNED_RECORD_BYTES_MIN: usize = 100;
 const RECORDS_PER_SCAN_MAX: u64 = 4_096;
 
-type Location = (PartitionKey, Offset);
+pub(super) type Location = (PartitionKey, Offset);
 
 /// The timestamp of the first record at or after each location. Records that can't be read in time are left out.
 ///
@@ -41,7 +41,8 @@ pub(super) async fn first_offset(node: &LocalNode, key: PartitionKey, from: Offs
     find(node, vec![request_for((key, from))]).await.pop()?.found_offset.map(Offset::new)
 }
 
-/// Reads the delivery times in these ranges of offsets into the node's table, as far as one lookup gets. Cancel safe.
+/// Reads the delivery times in these ranges of offsets into the node's table, as far as one lookup gets. Only for
+/// feature level 14. Cancel safe.
 pub(crate) async fn read_due_times(node: &LocalNode, mut ranges: Vec<(PartitionKey, (Offset, Offset))>) {
     if ranges.is_empty() || node.due_times.is_full() {
         return;
@@ -63,7 +64,7 @@ pub(crate) async fn read_due_times(node: &LocalNode, mut ranges: Vec<(PartitionK
     }
 }
 
-fn request_for((key, offset): Location) -> RecordTime {
+pub(super) fn request_for((key, offset): Location) -> RecordTime {
     let topic_id = Bytes::copy_from_slice(key.topic.as_bytes());
     RecordTime { topic_id, partition: key.partition.get(), offset: offset.get(), ..RecordTime::default() }
 }
@@ -83,7 +84,7 @@ async fn find(node: &LocalNode, requests: Vec<RecordTime>) -> Vec<RecordTime> {
     responses.into_iter().flatten().flat_map(|response| response.records).collect()
 }
 
-async fn ask(node: &LocalNode, source: NodeId, records: Vec<RecordTime>) -> Option<RecordTimes> {
+pub(super) async fn ask(node: &LocalNode, source: NodeId, records: Vec<RecordTime>) -> Option<RecordTimes> {
     if source == node.id() {
         return Some(read_local(node, records).await);
     }
@@ -99,6 +100,11 @@ async fn ask(node: &LocalNode, source: NodeId, records: Vec<RecordTime>) -> Opti
 /// Fills in the times of the records that this node's replicas have.
 pub(crate) async fn read_local(node: &LocalNode, mut records: Vec<RecordTime>) -> RecordTimes {
     records.truncate(LOOKUPS_MAX);
+    if records.iter().any(|record| record.question.is_some()) {
+        Box::pin(surveys::answer(node, &mut records)).await;
+        return RecordTimes { records };
+    }
+
     // Records in the bucket come last, so that a slow bucket does not use up the time of the local reads.
     records.sort_by_cached_key(|record| is_in_bucket(node, record));
 
@@ -157,7 +163,7 @@ fn is_in_bucket(node: &LocalNode, record: &RecordTime) -> bool {
     node.replica(key.topic, key.partition).is_ok_and(|replica| replica.is_remote(offset))
 }
 
-fn location_of(record: &RecordTime) -> Option<Location> {
+pub(super) fn location_of(record: &RecordTime) -> Option<Location> {
     let topic = TopicId::from_slice(&record.topic_id)?;
     Some((PartitionKey { topic, partition: PartitionId::new(record.partition) }, Offset::new(record.offset)))
 }

@@ -8,9 +8,9 @@ use busbar_proto::{GroupName, TopicName};
 
 use super::group_metrics::SERIES_MAX;
 use crate::{
-    cluster::{LocalNode, due_times::DueTimes},
+    cluster::LocalNode,
     partition::readable_end::LagBounds,
-    service::groups::lag::{self, Backlog, Unfinished},
+    service::groups::{lag::{self, Backlog, Unfinished}, surveys},
 };
 
 /// The idle groups of a shard that background tasks track. Abandoned groups would otherwise take most of the work.
@@ -23,6 +23,8 @@ pub(super) struct PartitionProgress {
     pub(super) has_leader: bool,
     /// `None` if no record of the partition is known.
     pub(super) bounds: Option<LagBounds>,
+    /// `None` for a Kafka consumer group, which ignores delivery times.
+    pub(super) unfinished: Option<Unfinished>,
     pub(super) backlog: Backlog,
 }
 
@@ -92,6 +94,7 @@ pub(super) fn for_each_group(
 ) {
     let now = node.clock.now();
     let now_ms = node.clock.unix_ms();
+    let has_surveys = surveys::are_available(node);
     // Many groups read the same partitions, so each partition's bounds and leader are looked up only once.
     let mut looked_up = BTreeMap::new();
 
@@ -113,13 +116,16 @@ pub(super) fn for_each_group(
 
                 let committed = positions.commits.remove(&key).flatten();
                 let unfinished = bounds.map(|bounds| Unfinished::of(committed.as_ref(), bounds)).unwrap_or_default();
-                let backlog = if positions.kafka_topics.is_some() {
-                    // Kafka's consumer groups ignore delivery times.
-                    Backlog { unread: Vec::new(), ..unfinished.backlog(&DueTimes::default(), now_ms) }
+                let is_kafka_group = positions.kafka_topics.is_some();
+                let backlog = if is_kafka_group || unfinished.is_empty() {
+                    unfinished.unsurveyed(now_ms)
+                } else if has_surveys {
+                    node.surveyed.get(&name, key, now).unwrap_or_else(|| unfinished.unsurveyed(now_ms))
                 } else {
                     node.due_times.with(key, |times| unfinished.backlog(times, now_ms))
                 };
-                partitions.push(PartitionProgress { key, committed, has_leader, bounds, backlog });
+                let unfinished = (!is_kafka_group).then_some(unfinished);
+                partitions.push(PartitionProgress { key, committed, has_leader, bounds, unfinished, backlog });
             }
             visit(&name, partitions);
         }

@@ -14,7 +14,7 @@ use busbar_proto::{GroupName, Offset};
 use parking_lot::Mutex;
 
 use super::group_progress::{self, GroupFilter, PartitionProgress};
-use crate::{cluster::LocalNode, service::groups::record_times};
+use crate::{cluster::LocalNode, service::groups::{record_times, surveys}};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The wait before a failed lookup of the same record is repeated.
@@ -75,7 +75,11 @@ impl OldestRecords {
     pub(super) async fn refresh(self: Arc<Self>, node: Arc<LocalNode>) {
         loop {
             tokio::time::sleep(ROUND_INTERVAL).await;
-            refresh_due_times(&node).await;
+            if surveys::are_available(&node) {
+                Box::pin(refresh_surveys(&node)).await;
+            } else {
+                refresh_due_times(&node).await;
+            }
 
             let made_at_ms = node.clock.unix_ms();
             let wanted = self.start_round(&node, made_at_ms);
@@ -117,7 +121,31 @@ impl OldestRecords {
     }
 }
 
-/// Forgets the due times that no group needs, and reads some of the missing ones.
+/// Asks the partitions' leaders which of the unfinished records are delayed.
+async fn refresh_surveys(node: &LocalNode) {
+    // This frees what the node has read before the feature level rose.
+    node.due_times.retain(&BTreeMap::new(), 0);
+
+    let mut groups = Vec::new();
+    let mut asked = Vec::new();
+    group_progress::for_each_group(node, GroupFilter::Tracked, |group, partitions| {
+        for PartitionProgress { key, unfinished, .. } in partitions {
+            let Some(unfinished) = unfinished.filter(|it| !it.is_empty()) else { continue };
+            groups.push(group.clone());
+            asked.push((key, unfinished));
+        }
+    });
+
+    let answers = surveys::take(node, &asked).await;
+    let now_ms = node.clock.unix_ms();
+    let mut round = Vec::with_capacity(asked.len());
+    for ((group, (key, unfinished)), survey) in groups.into_iter().zip(asked).zip(answers) {
+        round.push((group, key, survey.map(|survey| unfinished.surveyed(&survey, now_ms))));
+    }
+    node.surveyed.replace(round, node.clock.now());
+}
+
+/// Forgets the due times that no group needs, and reads some of the missing ones. Only for feature level 14.
 async fn refresh_due_times(node: &LocalNode) {
     let mut starts = BTreeMap::new();
     let mut unread = BTreeSet::new();

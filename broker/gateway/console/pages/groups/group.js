@@ -15,6 +15,7 @@ import { failuresView, isBehind, policyBadges } from "../traffic.js";
 import { openDeleteGroup, openReset } from "./actions.js";
 import { pauseButton, pauseNotice } from "./pause.js";
 import { QUEUE_PARTITION_COLUMNS, queueTotals, queueWarnings, WORKER_COLUMNS } from "./queue.js";
+import { createScheduled } from "./scheduled.js";
 import { createQueueSettings } from "./settings.js";
 import { createStuck } from "./stuck.js";
 
@@ -67,6 +68,7 @@ export function groupPage({ path: [, name] }, signal) {
     partitionsTable(columns, reload),
   );
   const stuck = createStuck(signal, reload);
+  const scheduled = createScheduled(signal);
   let table = groupTable;
   /** @type {ReturnType<typeof createQueueSettings> | undefined} */
   let settings;
@@ -94,6 +96,7 @@ export function groupPage({ path: [, name] }, signal) {
         ? card({ title: "Workers", actions }, workersTable(queue.workers))
         : card({ title: "Members", actions }, membersTable(group.members)),
       card({ title: "Partitions" }, table.view(partitions, group.total)),
+      scheduled(group),
       queue && (settings ??= createQueueSettings(name, signal))(),
     ];
   }
