@@ -21,8 +21,8 @@ use bootstrap::initialize_stored;
 use busbar_broker::{
     admission::Admission,
     cluster::{
-        Components, LocalNode, ReplicatedCatalog, due_times::DueTimeTable, surveyed::SurveyedBacklogs, floor, flush, leaders::Leaders,
-        read_barrier, replicas::ReplicaTable, serving::Serving,
+        Components, LocalNode, ReplicatedCatalog, due_times::DueTimeTable, floor, flush, leaders::Leaders,
+        read_barrier, replicas::ReplicaTable, serving::Serving, surveyed::SurveyedBacklogs,
     },
     config::Config,
     controller::{Controllers, cluster::discovery},

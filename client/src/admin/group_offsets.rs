@@ -5,8 +5,8 @@ use std::time::Duration;
 use busbar_proto::{
     filter::Filter,
     ops::{
-        CreateGroupRequest, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest, LiftEvictionsRequest, ListScheduledRequest, ListScheduledResponse,
-        SetGroupFilterRequest, SkipRecordRequest, SkipRecordResponse,
+        CreateGroupRequest, EvictMemberRequest, EvictMemberResponse, ForgetTopicRequest, LiftEvictionsRequest,
+        ListScheduledRequest, ListScheduledResponse, SetGroupFilterRequest, SkipRecordRequest, SkipRecordResponse,
     },
     v1::DescribeGroupResponse,
 };

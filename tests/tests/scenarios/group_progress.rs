@@ -72,6 +72,8 @@ async fn progress_is_more_than_the_committed_offset() -> anyhow::Result<()> {
     tokio::try_join!(
         Box::pin(copies_repeat_nothing(&node, "group", "")),
         Box::pin(copies_repeat_nothing(&node, "queue", " --queue")),
+        Box::pin(cancelled_timers_are_not_counted_or_listed(&node, "group-timers", "")),
+        Box::pin(cancelled_timers_are_not_counted_or_listed(&node, "queue-timers", " --queue")),
         Box::pin(a_file_of_plain_offsets_needs_consent(&node)),
         Box::pin(a_copied_schedule_is_delivered_once(&node)),
         Box::pin(a_continued_copy_replaces_the_earlier_progress(&node)),
@@ -100,6 +102,33 @@ async fn copies_repeat_nothing(node: &Node, name: &str, kind: &str) -> anyhow::R
         assert_eq!(node.run(&format!("sub {topic} --group {group}{kind} -n 1")).await?.stdout, "next\n");
     }
     Ok(())
+}
+
+/// The consumer has stopped, so only the partition's index knows of the cancel and of the last timer.
+async fn cancelled_timers_are_not_counted_or_listed(node: &Node, name: &str, kind: &str) -> anyhow::Result<()> {
+    node.run(&format!("topic create {name} --replicas 1 --key-index --cleanup compact")).await?;
+    for (key, days) in [("third", 30), ("cancelled", 5), ("first", 10)] {
+        node.run(&format!("pub {name} --key {key} --deliver-after {days}d remind")).await?;
+    }
+    node.run(&format!("pub {name} --key now run")).await?;
+    node.run(&format!("sub {name} --group {name}{kind} -n 1")).await?;
+    node.run(&format!("pub {name} --key cancelled --tombstone")).await?;
+    node.run(&format!("pub {name} --key second --deliver-after 20d remind")).await?;
+
+    eventually(LIMIT, "the cancelled timer is neither counted nor listed", || async {
+        let backlog = node.backlog(name, name).await?;
+        ensure!(backlog[1] == 3, "{backlog}");
+
+        let first = node.json(&format!("group scheduled {name} --limit 2")).await?;
+        let next = first["next"].as_str().context("a second page follows")?;
+        let last = node.json(&format!("group scheduled {name} --topic {name} --after {next}")).await?;
+        ensure!(last["next"].is_null(), "{last}");
+        let records = [&first, &last].into_iter().filter_map(|page| page["records"].as_array()).flatten();
+        let listed = Value::from_iter(records.map(|record| json!([record["key"], record["offset"]])));
+        ensure!(listed == json!([["first", 2], ["second", 5], ["third", 0]]), "{listed}");
+        Ok(())
+    })
+    .await
 }
 
 async fn a_file_of_plain_offsets_needs_consent(node: &Node) -> anyhow::Result<()> {

@@ -14,12 +14,12 @@ use busbar_storage::{LogEngine, vfs::Vfs};
 use super::{
     catalog::ReplicatedCatalog,
     due_times::DueTimeTable,
-    surveyed::SurveyedBacklogs,
     floor,
     in_sync::Followers,
     leaders::Leaders,
     replicas::{LocalReplica, ReplicaTable},
     serving::Serving,
+    surveyed::SurveyedBacklogs,
 };
 use crate::{
     admission::Admission,

@@ -35,7 +35,6 @@
 mod catalog;
 mod catalog_trust;
 pub mod due_times;
-pub mod surveyed;
 pub mod floor;
 pub mod flush;
 pub(crate) mod healing;
@@ -58,6 +57,7 @@ pub(crate) mod shard_topics;
 pub(crate) mod shards;
 pub(crate) mod sharing;
 pub(crate) mod storage_quotas;
+pub mod surveyed;
 pub(crate) mod table_usage;
 pub(crate) mod trash;
 pub(crate) mod unfinished;

@@ -20,6 +20,7 @@ macro_rules! test_both_layouts {
 
 mod compaction;
 mod conditions;
+mod due_index;
 mod isolation;
 mod key_expiry;
 mod key_index;

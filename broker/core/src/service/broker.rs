@@ -15,8 +15,8 @@ use super::{
     fetch::FetchHandler,
     groups::{
         authorized_admin::AuthorizedGroupAdmin, canaries::CanaryHandler, canary_rollback::Rollbacks,
-        edits::GroupEditHandler, evictions::EvictionHandler, forgetting::ForgetHandler, scheduled::ScheduledHandler, handler::GroupHandler,
-        inspection::InspectionHandler, kafka::KafkaGroups, replays::ReplayHandler,
+        edits::GroupEditHandler, evictions::EvictionHandler, forgetting::ForgetHandler, handler::GroupHandler,
+        inspection::InspectionHandler, kafka::KafkaGroups, replays::ReplayHandler, scheduled::ScheduledHandler,
     },
     keys::KeyReadHandler,
     metadata::MetadataHandler,

@@ -7,14 +7,18 @@ use std::sync::Arc;
 
 use busbar_broker::service::{
     Broker,
-    groups::{inspection::{InspectRecord, PollInspections}, scheduled::ListScheduled},
+    groups::{
+        inspection::{InspectRecord, PollInspections},
+        scheduled::ListScheduled,
+    },
     validate,
 };
 use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, Offset, PartitionId,
     ops::{
-        InspectRecordRequest, InspectRecordResponse, ListScheduledRequest, ListScheduledResponse, PollInspectionsRequest, PollInspectionsResponse,
+        InspectRecordRequest, InspectRecordResponse, ListScheduledRequest, ListScheduledResponse,
+        PollInspectionsRequest, PollInspectionsResponse,
         deliveries_server::{Deliveries, DeliveriesServer},
     },
 };

@@ -53,8 +53,16 @@ struct Build {
     manifest: Manifest,
     /// Since when the stored manifest is behind.
     unstored_since: Option<Instant>,
+    /// Whether a write has failed. It may still have taken effect, so only the store knows what is covered.
+    is_in_doubt: bool,
     /// Kept only while there is more to read, because a reader makes a follower ask for each commit.
     reader: Option<Reader>,
+}
+
+impl Build {
+    fn snapshot(&self) -> Snapshot {
+        Snapshot { rows: self.rows.clone(), manifest: self.manifest.clone() }
+    }
 }
 
 impl Drop for Builder {
@@ -81,14 +89,13 @@ impl Builder {
             };
 
             let store = build.rows.store.clone();
-            tokio::select! {
+            trusts_rows = tokio::select! {
                 biased;
-                () = store.wait_lost() => {}
-                () = self.follow(build) => {}
-            }
+                () = store.wait_lost() => false,
+                is_in_doubt = self.follow(build) => is_in_doubt,
+            };
             // Queries must learn of the rebuild before any row is deleted.
-            self.index().state.send_replace(State::default());
-            trusts_rows = false;
+            self.index().state.send_modify(|state| state.loaded = None);
         }
     }
 
@@ -114,7 +121,7 @@ impl Builder {
         {
             // An earlier run may have deleted rows, so the next erasure must look.
             self.index().has_deletions.store(true, Relaxed);
-            return Ok(Build { rows, manifest, unstored_since: None, reader: None });
+            return Ok(Build { rows, manifest, unstored_since: None, is_in_doubt: false, reader: None });
         }
 
         rows.delete_all().await?;
@@ -123,7 +130,7 @@ impl Builder {
         let (log_start, _) = replica.bounds();
         let covered = log_start..log_start;
         let manifest = Manifest { at, covered, records: 0, has_timers: has_timers(replica), has_caught_up: false };
-        Ok(Build { rows, manifest, unstored_since: Some(Instant::now()), reader: None })
+        Ok(Build { rows, manifest, unstored_since: Some(Instant::now()), is_in_doubt: false, reader: None })
     }
 
     /// Whether the index is not ahead of the log, nor so old that compaction has removed tombstones after it.
@@ -132,15 +139,17 @@ impl Builder {
         let (is_ahead, has_all_tombstones) = self.replica.read_state(|state| {
             (end > state.high_watermark(), state.tombstone_horizon().offset <= state.log_start().max(end))
         });
-        !is_ahead && (has_all_tombstones || !manifest.has_timers) && manifest.fits(&self.replica)
+        // Up to a peer's checkpoint, the log may have entries that were never committed, and so confirms nothing.
+        let is_replaced = self.replica.group().machine().read().installed_at() >= Some(manifest.at.index);
+        !is_ahead && !is_replaced && (has_all_tombstones || !manifest.has_timers) && manifest.fits(&self.replica)
     }
 
-    /// Returns when the index must be built again.
-    async fn follow(&self, mut build: Build) {
+    /// Returns true when the index must be loaded again, and false when it must be built again.
+    async fn follow(&self, mut build: Build) -> bool {
         let index = self.index();
         let mut applied = self.replica.group().machine().watch();
-        self.announce(&build);
-        while build.manifest.fits(&self.replica) {
+        index.state.send_modify(|state| state.loaded = Some(build.snapshot()));
+        while !build.is_in_doubt && build.manifest.fits(&self.replica) {
             applied.mark_unchanged();
             match self.step(&mut build).await {
                 Ok(true) => tokio::task::coop::consume_budget().await,
@@ -169,6 +178,7 @@ impl Builder {
                 }
             }
         }
+        build.is_in_doubt
     }
 
     /// Deletes the rows of some trimmed records, or else indexes some new ones. Returns whether more is to do.
@@ -256,12 +266,10 @@ impl Builder {
         if has_changes || (is_manifest_old && !is_disk_full) {
             let has_deletions = !change.deleted.is_empty();
             next.records = (next.records + change.added.len() as u64).saturating_sub(change.deleted.len() as u64);
-            if let Err(error) = build.rows.write(change, &next).await {
-                // The write may have taken effect, and then the manifest in memory would not match the rows.
-                build.rows.store.report_lost(&error.0);
-                return Err(error.into());
-            }
+            let written = build.rows.write(change, &next).await;
             index.has_deletions.fetch_or(has_deletions, Relaxed);
+            build.is_in_doubt = written.is_err();
+            written?;
             build.unstored_since = None;
         } else if is_manifest_old || (next != build.manifest && build.unstored_since.is_none()) {
             build.unstored_since = Some(Instant::now());
@@ -276,7 +284,7 @@ impl Builder {
     }
 
     fn announce(&self, build: &Build) {
-        let loaded = Some(Snapshot { rows: build.rows.clone(), manifest: build.manifest.clone() });
+        let loaded = Some(build.snapshot());
         // A query asks the builder for a step whenever it is woken, so it must be woken only by news.
         self.index().state.send_if_modified(|state| {
             let is_known = state.loaded.as_ref().is_some_and(|known| known.manifest == build.manifest);

@@ -1,4 +1,4 @@
-//! The due index of a partition: its scheduled records by due time, and its keys by expiry time. Decision 0032 has the
+//! The due index of a partition: its scheduled records by due time, and its keys by expiry time. Decision 0064 has the
 //! reasons.
 //!
 //! ```text

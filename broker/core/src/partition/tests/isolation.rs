@@ -52,12 +52,12 @@ test_both_layouts!(
     markers_have_no_record_time,
 );
 
-fn transaction(number: u64) -> TransactionRef {
+pub(super) fn transaction(number: u64) -> TransactionRef {
     TransactionRef { shard: PartitionId::new(0), serial: TransactionSerial::new(number) }
 }
 
 /// Each transaction has a producer of its own.
-fn producer(number: u64) -> ProducerState {
+pub(super) fn producer(number: u64) -> ProducerState {
     let id = ProducerId::new((1 << 61) + number.cast_signed());
     ProducerState { id, epoch: ProducerEpoch::new(0), sequence: Sequence::new(0) }
 }
@@ -105,7 +105,7 @@ async fn begin(world: &World, numbers: Range<u64>, keys: &str) {
     }
 }
 
-async fn end(world: &World, numbers: Range<u64>, outcome: Outcome) {
+pub(super) async fn end(world: &World, numbers: Range<u64>, outcome: Outcome) {
     let markers = numbers.map(|number| {
         let ProducerState { id, epoch, .. } = producer(number);
         (world.replica.partition(), Marker { transaction: transaction(number), producer: id, epoch, outcome })

@@ -91,7 +91,7 @@ impl Stores {
         Self { store: KeyIndexStore::new(disk.clone(), "/keys".into(), tasks.child()), disk }
     }
 
-    fn pairs(&self) -> Vec<Pair> {
+    pub(super) fn pairs(&self) -> Vec<Pair> {
         self.disk.rows.scan(vec![0]..=vec![u8::MAX]).unwrap()
     }
 
@@ -100,13 +100,13 @@ impl Stores {
     }
 }
 
-async fn start(cleanup: Cleanup, partitions: u32) -> World {
+pub(super) async fn start(cleanup: Cleanup, partitions: u32) -> World {
     let config = TopicConfig { key_index: true, cleanup, ..TopicConfig::default() };
     World::with_cache(config, 64 << 10, partitions, SMALL_CACHE_BYTES).await
 }
 
 /// Restarts the replica with a store that has only these pairs.
-async fn restart_with(world: &mut World, pairs: &[Pair]) {
+pub(super) async fn restart_with(world: &mut World, pairs: &[Pair]) {
     world.keys = Stores::new(&world.tasks);
     world.keys.disk.rows.write(pairs, &[]).unwrap();
     world.restart().await;
@@ -117,7 +117,7 @@ fn index(world: &World) -> &KeyIndex {
 }
 
 /// A key for the letter that belongs in the replica's partition.
-fn key(replica: &Replica, letter: u8) -> [u8; 2] {
+pub(super) fn key(replica: &Replica, letter: u8) -> [u8; 2] {
     let mut keys = (0..=u8::MAX).map(|number| [letter.to_ascii_lowercase(), number]);
     keys.find(|key| partition_of_key(key, replica.set().topic_partitions()) == replica.partition()).unwrap()
 }
@@ -132,7 +132,7 @@ fn batch_of(replica: &Replica, letters: &str) -> Bytes {
     builder.build(ProducerState::NONE)
 }
 
-async fn put_to(world: &World, replica: &Replica, batch: Bytes) {
+pub(super) async fn put_to(world: &World, replica: &Replica, batch: Bytes) {
     world.driven(async { World::publish_to(replica, batch).await.await }).await.unwrap().unwrap();
 }
 
@@ -141,7 +141,7 @@ async fn put(world: &World, letters: &str) {
 }
 
 /// Repeats a call while the index is being built.
-async fn when_available<T>(world: &World, call: impl AsyncFn() -> Result<T, busbar_proto::Refusal>) -> T {
+pub(super) async fn when_available<T>(world: &World, call: impl AsyncFn() -> Result<T, busbar_proto::Refusal>) -> T {
     let attempts = async {
         loop {
             match call().await {

@@ -10,7 +10,10 @@ use busbar_machine::{
     catalog::Catalog,
     group::{Committed, PartitionKey, ResetEntry},
 };
-use busbar_proto::{GroupName, NodeId, Offset, PartitionId, TopicId, v1::{Committed as Described, describe_group_response::Partition}};
+use busbar_proto::{
+    GroupName, NodeId, Offset, PartitionId, TopicId,
+    v1::{Committed as Described, describe_group_response::Partition},
+};
 use bytes::Bytes;
 use futures::future::join_all;
 

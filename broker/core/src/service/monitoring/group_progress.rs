@@ -10,7 +10,10 @@ use super::group_metrics::SERIES_MAX;
 use crate::{
     cluster::LocalNode,
     partition::readable_end::LagBounds,
-    service::groups::{lag::{self, Backlog, Unfinished}, surveys},
+    service::groups::{
+        lag::{self, Backlog, Unfinished},
+        surveys,
+    },
 };
 
 /// The idle groups of a shard that background tasks track. Abandoned groups would otherwise take most of the work.

@@ -14,7 +14,10 @@ use busbar_proto::{GroupName, Offset};
 use parking_lot::Mutex;
 
 use super::group_progress::{self, GroupFilter, PartitionProgress};
-use crate::{cluster::LocalNode, service::groups::{record_times, surveys}};
+use crate::{
+    cluster::LocalNode,
+    service::groups::{record_times, surveys},
+};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The wait before a failed lookup of the same record is repeated.
