@@ -37,11 +37,21 @@ impl BatchOpener {
     pub(crate) async fn open<T: Send + 'static>(
         &self,
         batch: Bytes,
+        read: impl FnOnce(&OpenBatch) -> T + Send + 'static,
+    ) -> Result<Result<T, OpenError>, Refusal> {
+        self.open_with(OpenBatch::new, batch, read).await
+    }
+
+    /// Like [`Self::open`], with another way to open the batch.
+    pub(crate) async fn open_with<T: Send + 'static>(
+        &self,
+        open_batch: fn(Bytes, usize) -> Result<OpenBatch, OpenError>,
+        batch: Bytes,
         mut read: impl FnOnce(&OpenBatch) -> T + Send + 'static,
     ) -> Result<Result<T, OpenError>, Refusal> {
         if batch.len() <= INLINE_BYTES {
             tokio::task::coop::consume_budget().await;
-            match OpenBatch::new(batch.clone(), INLINE_BYTES) {
+            match open_batch(batch.clone(), INLINE_BYTES) {
                 Err(error) if error.is_too_large() => {}
                 opened => return Ok(opened.map(|open| read(&open))),
             }
@@ -52,7 +62,7 @@ impl BatchOpener {
         let mut limit = self.share_bytes;
         loop {
             let batch = batch.clone();
-            let attempt = self.unpacker.run(limit, move || match OpenBatch::new(batch, limit) {
+            let attempt = self.unpacker.run(limit, move || match open_batch(batch, limit) {
                 Err(error) if error.is_too_large() && limit < limits::RECORDS_BYTES_MAX => Err(read),
                 opened => Ok(opened.map(|open| read(&open))),
             });

@@ -245,8 +245,9 @@ impl Builder {
                 let origin = reader.origin_of(header.base_offset);
                 let stored = batch.clone();
                 let read = move |open: &OpenBatch| records_of(open, &stored, origin, from, has_timers);
-                // No consumer can decode what the broker can't, so none waits for such a batch's records.
-                records.extend(self.replica.set().opener().open(batch, read).await?.unwrap_or_default());
+                // A member waits for the records before a malformed one too, and for none that can't be decompressed.
+                let opened = self.replica.set().opener().open_with(OpenBatch::up_to_fault, batch, read).await?;
+                records.extend(opened.unwrap_or_default());
             }
         }
         Ok(records)

@@ -100,7 +100,8 @@ impl PartitionSchedule<'_> {
         pending.remove(&offset);
         let others: Vec<Offset> = pending.range(header.base_offset..header.next_offset()).copied().collect();
         let take = move |open: &OpenBatch| extract(open, offset, &others, spare_bytes);
-        let opened = replica.set().opener().open(batch, take).await?.map_err(|error| corrupt(error.to_string()))?;
+        let opened = replica.set().opener().open_with(OpenBatch::up_to_fault, batch, take).await?;
+        let opened = opened.map_err(|error| corrupt(error.to_string()))?;
         for (offset, record) in opened.ok_or_else(|| corrupt("a record can't be compressed".to_owned()))? {
             pending.remove(&offset);
             found.insert(offset, record);

@@ -13,7 +13,7 @@ use busbar_machine::{
 };
 use busbar_proto::{
     Offset, ProducerEpoch, ProducerId, Sequence,
-    batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState},
+    batch::{self, BatchBuilder, BatchHeader, BatchOptions, Compression, ProducerState},
     compaction::KeyHash,
 };
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use crate::partition::{
 test_both_layouts!(
     pages_follow_the_due_times_and_say_what_remains,
     a_record_is_read_alone_with_its_producer,
+    the_records_before_a_malformed_one_are_found,
     counts_are_exact_on_both_sides_of_the_clock,
     only_committed_records_are_covered_and_found,
     a_later_record_replaces_a_timer_and_an_expiry,
@@ -152,6 +153,24 @@ async fn a_record_is_read_alone_with_its_producer(partitions: u32) {
     world.driven(world.replica.trim(at(3))).await.unwrap();
     let after_trim = world.driven(index.read(&rows, usize::MAX)).await.unwrap();
     assert_eq!(Vec::from_iter(after_trim.iter().map(Option::is_some)), [false, true, true, false]);
+    world.stop().await;
+}
+
+async fn the_records_before_a_malformed_one_are_found(partitions: u32) {
+    let world = World::among(partitions).await;
+    // The header declares a third record, which the batch lacks.
+    let mut stored = builder_of(&[20, 10], Compression::Zstd).build(ProducerState::NONE).to_vec();
+    let header = BatchHeader { record_count: 3, last_offset_delta: 2, ..BatchHeader::parse(&stored).unwrap() };
+    stored[..batch::HEADER_BYTES].copy_from_slice(&header.encode());
+    // A change of the attributes computes the checksum again.
+    batch::set_transactional(&mut stored, true);
+    batch::set_transactional(&mut stored, false);
+    put_to(&world, &world.replica, stored.into()).await;
+
+    let found = page(&world, &[range(0..3, 0)], 99, 10).await;
+    assert_eq!(offsets(&found), [1, 0]);
+    let records = world.driven(world.replica.due_index().read(&found.rows, usize::MAX)).await.unwrap();
+    assert!(records.iter().all(Option::is_some));
     world.stop().await;
 }
 

@@ -112,28 +112,51 @@ impl OpenBatch {
     /// # Errors
     /// [`OpenError`].
     pub fn new(batch: Bytes, limit: usize) -> Result<Self, OpenError> {
+        match Self::with_fault(batch, limit)? {
+            (open, None) => Ok(open),
+            (_, Some(fault)) => Err(fault),
+        }
+    }
+
+    /// Like [`Self::new`], but a malformed record only ends the batch. A consumer reads the records before it too.
+    ///
+    /// # Errors
+    /// The batch is damaged, or can't be decompressed.
+    pub fn up_to_fault(batch: Bytes, limit: usize) -> Result<Self, OpenError> {
+        Ok(Self::with_fault(batch, limit)?.0)
+    }
+
+    /// The well-formed records at the batch's start, and what is wrong with the rest.
+    fn with_fault(batch: Bytes, limit: usize) -> Result<(Self, Option<OpenError>), OpenError> {
         batch::verify_stored(&batch)?;
-        let (header, section) = batch::records_section(batch, limit)?;
-        let mut rest = &section[..];
+        let (header, mut section) = batch::records_section(batch, limit)?;
+        let mut position = 0;
         let mut next = header.base_offset;
         let mut positions = Vec::new();
+        let mut fault = None;
 
         for index in 0..header.record_count {
-            let position = section.len() - rest.len();
-            let record = read_record(&header, &mut rest).map_err(|field| OpenError::Record { index, field })?;
-            if record.offset < next {
-                return Err(OpenError::Record { index, field: "offset delta" });
-            }
-            next = record.offset.advance(1);
-            if index > 0 && index % INDEX_STEP == 0 {
-                positions.push((record.offset, position));
+            let mut rest = &section[position..];
+            let offset = read_record(&header, &mut rest).map(|record| record.offset);
+            match offset.and_then(|offset| if offset < next { Err("offset delta") } else { Ok(offset) }) {
+                Ok(offset) => {
+                    next = offset.advance(1);
+                    if index > 0 && index % INDEX_STEP == 0 {
+                        positions.push((offset, position));
+                    }
+                    position = section.len() - rest.len();
+                }
+                Err(field) => {
+                    fault = Some(OpenError::Record { index, field });
+                    break;
+                }
             }
         }
 
-        if !rest.is_empty() {
-            return Err(BatchError::UnreadRecords { bytes: rest.len(), count: header.record_count }.into());
-        }
-        Ok(Self { header, section, index: positions })
+        let bytes = section.len() - position;
+        let unread = (bytes > 0).then(|| BatchError::UnreadRecords { bytes, count: header.record_count }.into());
+        section.truncate(position);
+        Ok((Self { header, section, index: positions }, fault.or(unread)))
     }
 
     /// The batch's header.
