@@ -10,7 +10,8 @@
 // | `write`, `producers` | a conditional publish; the producer ids that make its retries safe |
 // | `put` | put, delete, schedule and cancel |
 // | `prefix` | lists and watches, which read the log |
-// | `update`, `lock` | optimistic updates and locks, built on the public calls |
+// | `update` | optimistic updates, which queue by key and share publishes |
+// | `lock` | locks, built on the public calls |
 //
 // Each call runs its own retries, in its caller's task. A partition's task only sends each attempt once.
 

@@ -21,6 +21,7 @@ use super::{
     leader::Leader,
     producers::{ProducerIds, ProducerPool},
     read::Read,
+    update::UpdateCache,
     write::Attempt,
 };
 use crate::{
@@ -36,6 +37,7 @@ type Opening = BoxFuture<'static, Result<Arc<Topic>, ClientError>>;
 
 pub(crate) struct KeyTopics {
     pub(super) cluster: Arc<Cluster>,
+    pub(super) updates: UpdateCache,
     by_name: Mutex<BTreeMap<Arc<str>, Entry>>,
 }
 
@@ -50,7 +52,7 @@ enum Entry {
 
 impl KeyTopics {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { cluster, by_name: Mutex::default() }
+        Self { cluster, updates: UpdateCache::default(), by_name: Mutex::default() }
     }
 
     /// The topic that has this name, unless it is closed or deleted.

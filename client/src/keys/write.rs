@@ -96,12 +96,13 @@ impl<'a> From<&'a str> for Idempotency<'a> {
 }
 
 /// Where a write is stored.
-struct Stored {
-    partition: u32,
+#[derive(Clone, Copy)]
+pub(super) struct Stored {
+    pub(super) partition: u32,
     /// The version of the last record.
-    version: Version,
+    pub(super) version: Version,
     /// An earlier call has used the idempotency key for other content. `version` is that of its first record.
-    differs: bool,
+    pub(super) differs: bool,
 }
 
 impl Keys {
@@ -113,30 +114,52 @@ impl Keys {
         idempotency: Option<Idempotency<'a>>,
     ) -> BoxFuture<'a, Result<(Version, bool), KeyError>> {
         Box::pin(async move {
-            let cluster = &self.topics.cluster;
-            let mut spans = Vec::new();
-            for record in &mut records {
-                record.write_schedule_headers(|| cluster.time_ms_unless_wrong());
-                spans.push(SendSpan::begin(&cluster.server, &self.topic, record));
-            }
-
-            let begun = cluster.env.now();
-            let retry = Retry::new(self, "publish conditionally");
-            let mut write = Write { records: &records, conditions, idempotency, retry, is_in_doubt: false };
-            let result = write.run().await;
-
-            let refusal = result.as_ref().err().map(KeyError::to_refusal);
-            let took = cluster.env.now().saturating_duration_since(begun);
-            metrics::sent(&cluster.server, &self.topic, spans.len() as u32, took, refusal.as_ref().map(Refusal::label));
-            for (records_after, span) in (0..).zip(spans.into_iter().rev()) {
-                if let Ok(stored) = &result {
-                    span.end(Ok((stored.partition, stored.version.offset().saturating_sub(records_after))));
-                } else if let Some(refusal) = &refusal {
-                    span.end(Err(refusal));
-                }
-            }
+            let spans = self.begin_spans(&mut records);
+            let result = self.send_records(&records, conditions, idempotency).await;
+            end_spans(spans, &result);
             result.map(|stored| (stored.version, stored.differs))
         })
+    }
+
+    /// Adds the headers that depend on the caller's time and trace. Returns each record's span.
+    pub(super) fn begin_spans(&self, records: &mut [Record]) -> Vec<SendSpan> {
+        let cluster = &self.topics.cluster;
+        let begin = |record: &mut Record| {
+            record.write_schedule_headers(|| cluster.time_ms_unless_wrong());
+            SendSpan::begin(&cluster.server, &self.topic, record)
+        };
+        records.iter_mut().map(begin).collect()
+    }
+
+    /// Publishes records whose spans have begun.
+    pub(super) async fn send_records(
+        &self,
+        records: &[Record],
+        conditions: Vec<Condition>,
+        idempotency: Option<Idempotency<'_>>,
+    ) -> Result<Stored, KeyError> {
+        let cluster = &self.topics.cluster;
+        let begun = cluster.env.now();
+        let retry = Retry::new(self, "publish conditionally");
+        let mut write = Write { records, conditions, idempotency, retry, is_in_doubt: false };
+        let result = write.run().await;
+
+        let refusal = result.as_ref().err().map(KeyError::to_refusal);
+        let took = cluster.env.now().saturating_duration_since(begun);
+        metrics::sent(&cluster.server, &self.topic, records.len() as u32, took, refusal.as_ref().map(Refusal::label));
+        result
+    }
+}
+
+/// Ends the spans of consecutive records. `result` has the version of the last.
+pub(super) fn end_spans(spans: Vec<SendSpan>, result: &Result<Stored, KeyError>) {
+    let refusal = result.as_ref().err().map(KeyError::to_refusal);
+    for (records_after, span) in (0..).zip(spans.into_iter().rev()) {
+        if let Ok(stored) = result {
+            span.end(Ok((stored.partition, stored.version.offset().saturating_sub(records_after))));
+        } else if let Some(refusal) = &refusal {
+            span.end(Err(refusal));
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use super::null_header::NULL;
+use super::{Unstored, null_header::NULL};
 
 /// What a header takes beside its name and value, once it is listed or printed.
 const HEADER_OVERHEAD_BYTES: usize = 72;
@@ -35,13 +35,19 @@ pub struct ConsumedRecord {
     view: RecordView,
     /// The replay topic and the offset there, if the other fields show the original of a replayed record.
     replayed_at: Option<Box<(Arc<str>, u64)>>,
+    /// Set if an update sees the record before it is stored. The view's offset is then its index in its publish.
+    unstored: Option<Arc<Unstored>>,
     /// Set on first use, if the record has several `baggage` headers.
     pub(crate) joined_baggage: OnceLock<Box<[u8]>>,
 }
 
 impl ConsumedRecord {
     pub(crate) fn new(topic: Arc<str>, partition: PartitionId, view: RecordView) -> Self {
-        Self { topic, partition, view, replayed_at: None, joined_baggage: OnceLock::new() }
+        Self { topic, partition, view, replayed_at: None, unstored: None, joined_baggage: OnceLock::new() }
+    }
+
+    pub(crate) fn unstored(self, unstored: Arc<Unstored>) -> Self {
+        Self { unstored: Some(unstored), ..self }
     }
 
     /// Shows a record of a replay topic as its original in `origin`, unless that is `None`.
@@ -93,7 +99,8 @@ impl ConsumedRecord {
 
     /// The record's offset in the partition.
     pub fn offset(&self) -> u64 {
-        self.view.offset.get()
+        let offset = self.view.offset.get();
+        self.unstored.as_ref().map_or(offset, |unstored| unstored.offset_at(offset))
     }
 
     /// Whether the record is a dead letter that was [replayed to this group](crate::DeadLetters::replay). It
@@ -114,6 +121,9 @@ impl ConsumedRecord {
 
     /// The producer's timestamp, or the leader's in a topic with `LogAppendTime`, in milliseconds since the Unix epoch.
     pub fn timestamp_ms(&self) -> i64 {
+        if let Some(unstored) = &self.unstored {
+            unstored.note_question();
+        }
         self.view.timestamp_ms
     }
 

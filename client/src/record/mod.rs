@@ -4,6 +4,7 @@ mod batch_records;
 mod consumed;
 mod fetched;
 mod null_header;
+mod unstored;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,6 +16,7 @@ pub(crate) use self::{
     batch_records::BatchRecords,
     fetched::{AssignmentEpoch, FetchedBatch},
     null_header::{last_header, push_record},
+    unstored::Unstored,
 };
 use crate::schedule::{ScheduleTime, WrongTime};
 
