@@ -36,7 +36,7 @@
 //! | share slow work among more workers than partitions | [`GroupBuilder::queue`], [`Client::queue`] |
 //! | read without a group: from the start, the end, or a position that you store | [`Client::consumer`] |
 //! | read one record, or the last few | [`Client::record`], [`ConsumerBuilder::last`] |
-//! | read by key, publish conditionally, update an entity, hold a lock | [`Client::keys`], [`Keys::update`], [`Keys::lock`] |
+//! | get, put, list and watch keys, update an entity, set a timer, hold a lock | [`Client::keys`], [`Keys::update`], [`Keys::lock`] |
 //! | keep the current value of each key in memory | [`Client::table`] |
 //! | publish to several topics and acknowledge records, atomically | [`Client::transactional_producer`] |
 //! | send a request and get a reply | [`Client::requester`], [`Client::responder`] |

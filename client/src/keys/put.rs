@@ -157,7 +157,7 @@ async fn require_timers(keys: &Keys) -> Result<(), ClientError> {
     let lack = if topic.watch.view().key_index { "is not compacted" } else { "has no key index" };
     let message = format!(
         "topic {:?} {lack}, so it has no timers, and a scheduled record could be neither replaced nor cancelled; \
-         create a topic with `TopicOptions::store()` or `--key-index --cleanup compact`",
+         create a topic with `TopicOptions::store()` or `busbar topic create --store`",
         keys.topic()
     );
     Err(Refusal::new(Reason::FailedPrecondition, message).into())

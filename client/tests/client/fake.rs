@@ -264,6 +264,13 @@ impl Log {
         self.append_records((base..base + count as u64).map(|offset| (offset as i64, offset.to_string())));
     }
 
+    /// Stores one record with a key.
+    pub(crate) fn append_keyed(&mut self, key: &str, value: &str) {
+        let mut builder = BatchBuilder::new(BatchOptions::default());
+        builder.push::<&str, &[u8]>(START_MS, Some(key.as_bytes()), Some(value.as_bytes()), &[]).expect("room");
+        self.push_built(&builder.build(ProducerState::NONE));
+    }
+
     /// Stores a batch of records with these times and values.
     pub(crate) fn append_records(&mut self, records: impl IntoIterator<Item = (i64, String)>) {
         let mut builder = BatchBuilder::new(BatchOptions::default());

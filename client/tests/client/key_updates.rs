@@ -54,8 +54,13 @@ async fn each_of_many_concurrent_updates_sees_all_earlier_ones() -> anyhow::Resu
 
 #[tokio::test(start_paused = true)]
 async fn the_attempts_are_bounded() -> anyhow::Result<()> {
-    let (_broker, _client, keys) = topic(Cleanup::Delete).await?;
-    let results = join_all((0..2).map(|_| keys.update("k").max_attempts(1).run(count))).await;
+    let (broker, _client, keys) = topic(Cleanup::Delete).await?;
+    let rival = broker.client().await.keys("t");
+    // Both clients have opened the topic, so that both load it before either publishes.
+    for keys in [&keys, &rival] {
+        keys.get("k").await?;
+    }
+    let results = join_all([&keys, &rival].map(|keys| keys.update("k").max_attempts(1).run(count))).await;
 
     let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     assert!(matches!(errors[..], [UpdateError::Conflict { attempts: 1 }]), "{errors:?}");

@@ -42,12 +42,14 @@ mod handler_unavailable;
 #[cfg(all(feature = "serde", feature = "testing"))]
 mod handlers;
 mod health;
+mod key_contention;
 mod key_expiry;
 #[cfg(feature = "testing")]
 mod key_locks;
 mod key_topics;
 #[cfg(feature = "testing")]
 mod key_updates;
+mod key_watches;
 mod keyless_dedup;
 mod keys;
 mod lingers;

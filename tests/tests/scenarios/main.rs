@@ -67,6 +67,7 @@ mod kafka_records;
 mod kafka_sasl;
 mod keys_http;
 mod keys_index;
+mod keys_jobs;
 mod keys_lock;
 mod keys_reads;
 mod keys_setting;

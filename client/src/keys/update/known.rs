@@ -121,13 +121,18 @@ impl KnownHistory {
 }
 
 /// Reads backwards until a tombstone, the anchor, or the start of the history.
-pub(super) fn load<'a>(keys: &'a Keys, key: &'a Bytes, anchor: Option<Anchor>) -> BoxFuture<'a, Result<Loaded, KeyError>> {
+pub(super) fn load<'a>(
+    keys: &'a Keys,
+    key: &'a Bytes,
+    anchor: Option<Anchor>,
+) -> BoxFuture<'a, Result<Loaded, KeyError>> {
     Box::pin(async move {
         let newest = anchor.map(|anchor| anchor.newest);
         let mut pages = keys.history(key).from_offset(newest.map_or(0, Version::offset)).newest_first();
         let mut loaded = Loaded::default();
         while let Some(page) = pages.next_page().await? {
-            let is_trimmed = |known: Anchor| page.log_start != known.log_start && page.log_start > known.oldest.offset();
+            let is_trimmed =
+                |known: Anchor| page.log_start != known.log_start && page.log_start > known.oldest.offset();
             if anchor.is_some_and(|known| page.is_compacted || is_trimmed(known)) {
                 break;
             }

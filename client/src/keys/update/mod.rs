@@ -159,7 +159,10 @@ impl Update {
         self.apply(decide).await.map(|(_, value)| value)
     }
 
-    async fn apply<A, R, T, E>(self, mut decide: impl FnMut(&[A]) -> Result<(R, T), E>) -> Result<(Option<Version>, T), E>
+    async fn apply<A, R, T, E>(
+        self,
+        mut decide: impl FnMut(&[A]) -> Result<(R, T), E>,
+    ) -> Result<(Option<Version>, T), E>
     where
         A: FromJob + Send + 'static,
         R: IntoIterator<Item = Record>,

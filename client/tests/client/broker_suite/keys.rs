@@ -1,13 +1,17 @@
 //! Reads by key and conditional publishes.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, ensure};
 use busbar_client::{
-    Cleanup, Client, Condition, History, KeyError, Keys, Reason, Record, TopicOptions, Version,
+    Cleanup, Client, Condition, History, KeyError, KeyEvent, Keys, Reason, Record, TopicOptions, Version,
     internal::publish_if_once, partition_of_key,
 };
 use futures::future::join_all;
 
 use super::{options, text};
+
+const HOUR: Duration = Duration::from_secs(3600);
 
 async fn indexed(client: &Client, name: &str, options: TopicOptions) -> anyhow::Result<Keys> {
     client.admin().create_topic(name, TopicOptions { key_index: true, ..options }).await?;
@@ -121,6 +125,8 @@ pub(super) async fn only_an_indexed_topic_has_versions(client: &Client, name: &s
         keys.get("k").await.err(),
         keys.history("k").next_page().await.err(),
         keys.publish_if([record("k", "v")], []).await.err(),
+        keys.list("").await.err(),
+        keys.watch("").next().await.err(),
     ];
     for error in errors {
         ensure!(error.as_ref().and_then(KeyError::reason) == Some(Reason::NoKeyIndex), "{error:?}");
@@ -135,5 +141,82 @@ pub(super) async fn only_an_indexed_topic_has_versions(client: &Client, name: &s
         ensure!(producer.send_and_wait(misplaced).await.is_err());
     }
     ensure!(keys.version("k").await? == Some(version));
+    Ok(())
+}
+
+async fn store(client: &Client, name: &str, partitions: u32) -> anyhow::Result<Keys> {
+    indexed(client, name, TopicOptions { cleanup: Cleanup::Compact, ..options(partitions) }).await
+}
+
+/// The text of an error with this reason.
+fn refusal(result: Result<Version, KeyError>, reason: Reason) -> anyhow::Result<String> {
+    match result {
+        Err(error) if error.reason() == Some(reason) => Ok(error.to_string()),
+        other => anyhow::bail!("not {reason:?}: {other:?}"),
+    }
+}
+
+pub(super) async fn a_put_or_delete_may_have_a_condition(client: &Client, name: &str) -> anyhow::Result<()> {
+    let keys = store(client, name, 2).await?;
+    let created = keys.put("k", "1").if_absent().await?;
+    ensure!(mismatch(keys.put("k", "2").if_absent().await)?.1 == Some(created));
+    let updated = keys.put("k", Record::new("2").header("by", "ada")).if_version(created).await?;
+    ensure!(mismatch(keys.delete("k").if_version(created).await)?.1 == Some(updated));
+
+    let with_ttl = keys.put("k", Record::new("3").ttl(HOUR)).await;
+    ensure!(refusal(with_ttl, Reason::InvalidArgument)?.contains("key_expires_after"));
+    refusal(keys.put("k", record("other", "3")).await, Reason::InvalidArgument)?;
+    refusal(keys.delete("k").key_expires_after(HOUR).await, Reason::InvalidArgument)?;
+    let last = keys.get("k").await?.context("the key is absent")?;
+    ensure!((text(&last), last.version()) == ("2".to_owned(), updated));
+    ensure!(last.header("by").is_some());
+
+    keys.delete("k").if_version(updated).await?;
+    keys.delete("k").await?;
+    ensure!(keys.get("k").await?.is_none());
+    Ok(())
+}
+
+pub(super) async fn only_a_store_has_timers(client: &Client, name: &str) -> anyhow::Result<()> {
+    let plain = format!("{name}-plain");
+    client.admin().create_topic(&plain, options(1)).await?;
+    let uncompacted = indexed(client, &format!("{name}-uncompacted"), options(1)).await?;
+    for keys in [&client.keys(plain), &uncompacted] {
+        for result in [keys.schedule("k", "v", HOUR).await, keys.cancel("k").await] {
+            ensure!(refusal(result, Reason::FailedPrecondition)?.contains("has no timers"));
+        }
+    }
+    ensure!(pages(uncompacted.history("k")).await?.concat().is_empty());
+
+    let keys = store(client, name, 1).await?;
+    let scheduled = keys.schedule("k", "v", HOUR).await?;
+    ensure!(keys.get("k").await?.is_some_and(|timer| timer.deliver_at_ms().is_some()));
+    keys.cancel("k").if_version(scheduled).await?;
+    ensure!(keys.get("k").await?.is_none());
+    Ok(())
+}
+
+pub(super) async fn keys_are_listed_and_watched_by_prefix(client: &Client, name: &str) -> anyhow::Result<()> {
+    let keys = store(client, name, 3).await?;
+    ensure!(keys.list("").await?.is_empty());
+    let mut versions = Vec::new();
+    for key in ["a/3", "a/1", "a/2", "a/11", "a", "b/1"] {
+        versions.push(keys.put(key, key).await?);
+    }
+    keys.delete("a/2").await?;
+
+    let listed: Vec<_> = keys.list("a/").await?.iter().map(|record| (text(record), record.version())).collect();
+    let expected = [("a/1", 1), ("a/11", 3), ("a/3", 0)].map(|(key, index)| (key.to_owned(), versions[index]));
+    ensure!(listed == expected, "{listed:?}");
+
+    let mut watch = keys.watch_key("a/1");
+    ensure!(matches!(watch.next().await?, KeyEvent::Put(current) if current.version() == versions[1]));
+    ensure!(matches!(watch.next().await?, KeyEvent::CaughtUp));
+    let position = watch.position().context("no position")?.clone();
+    keys.put("a/11", "new").await?;
+    let deleted = keys.delete("a/1").await?;
+    for mut watch in [watch, keys.watch_key("a/1").resume_from(position)] {
+        ensure!(matches!(watch.next().await?, KeyEvent::Delete(tombstone) if tombstone.version() == deleted));
+    }
     Ok(())
 }

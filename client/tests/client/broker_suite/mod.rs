@@ -42,7 +42,8 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
             a_group_stores_its_filter, a_record_is_lag_only_when_it_is_due,
             dead_letters_are_stored_and_replayed, a_trim_reaches_the_records_that_wait_for_a_retry;
         keys: a_publish_needs_all_its_conditions, one_of_many_writers_wins, a_history_comes_in_pages,
-            an_idempotency_key_covers_the_conditions, only_an_indexed_topic_has_versions;
+            an_idempotency_key_covers_the_conditions, only_an_indexed_topic_has_versions,
+            a_put_or_delete_may_have_a_condition, only_a_store_has_timers, keys_are_listed_and_watched_by_prefix;
         patterns: a_group_follows_its_pattern, a_queue_follows_its_pattern, a_pull_follows_its_pattern,
             a_reader_follows_its_pattern, a_pattern_leaves_out_dead_letters_and_replies,
             a_topic_with_records_is_not_hidden_by_a_choice, the_start_applies_only_when_a_group_begins,

@@ -1,8 +1,8 @@
 //! The Rust blocks of the guide to keys.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use busbar_client::{Cleanup, Client, Condition, Job, Json, KeyError, Keys, Record, TopicOptions, testing::TestBroker};
+use busbar_client::{Bytes, Client, Job, Json, KeyError, KeyEvent, Keys, Record, TopicOptions, testing::TestBroker};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -17,35 +17,64 @@ struct Entry {
 #[error("the balance is too low")]
 struct Overdrawn;
 
-async fn withdraw(accounts: &Keys, account: &str, cents: i64) -> anyhow::Result<()> {
-    let decide = |history: &[Json<Entry>]| {
-        let balance: i64 = history.iter().map(|entry| entry.cents).sum();
-        anyhow::ensure!(balance >= cents, Overdrawn);
-        Ok([Record::json(&Entry { cents: -cents })?])
-    };
-    accounts.update(account).run(decide).await?;
+#[tokio::test(start_paused = true)]
+async fn a_seat_is_held_paid_listed_and_watched() -> anyhow::Result<()> {
+    let client = TestBroker::start().client().await;
+    client.ensure_topic("seats", TopicOptions::store()).await?;
+    let seats = client.keys("seats");
+    seats.put("LH400/12A", "free").await?;
+    let seat = seats.get("LH400/12A").await?;
+    seats.delete("LH400/12A").await?;
+    assert_eq!(seat.expect("a record").value(), "free");
+
+    let held = seats.put("LH400/12A", "held").if_absent().key_expires_after(HOUR).await?;
+    seats.put("LH400/12A", "paid").if_version(held).await?;
+    let late = seats.delete("LH400/12A").if_version(held).await;
+    assert!(matches!(late, Err(KeyError::Mismatch { .. })));
+
+    let taken = seats.list("LH400/").await?;
+    assert_eq!(taken.len(), 1);
+
+    let mut plan = BTreeMap::new();
+    tokio::select! {
+        failed = follow(&seats, &mut plan) => failed?,
+        () = sleep(Duration::from_secs(1)) => {}
+    }
+    assert_eq!(plan.into_values().collect::<Vec<_>>(), ["paid"]);
     Ok(())
 }
 
+async fn follow(seats: &Keys, plan: &mut BTreeMap<Option<Bytes>, Bytes>) -> anyhow::Result<()> {
+    let mut watch = seats.watch("LH400/");
+    loop {
+        match watch.next().await? {
+            KeyEvent::Put(seat) => _ = plan.insert(seat.key().cloned(), seat.value().clone()),
+            KeyEvent::Delete(seat) => _ = plan.remove(&seat.key().cloned()),
+            KeyEvent::CaughtUp => println!("{} seats are taken", plan.len()),
+            KeyEvent::Reset => plan.clear(), // the current values follow
+        }
+    }
+}
+
+async fn withdraw(accounts: &Keys, account: &str, cents: i64) -> anyhow::Result<i64> {
+    let decide = |history: &[Json<Entry>]| {
+        let balance: i64 = history.iter().map(|entry| entry.cents).sum();
+        anyhow::ensure!(balance >= cents, Overdrawn);
+        Ok(([Record::json(&Entry { cents: -cents })?], balance - cents))
+    };
+    accounts.update(account).run_returning(decide).await
+}
+
 #[tokio::test(start_paused = true)]
-async fn an_account_is_opened_once_and_never_overdrawn() -> anyhow::Result<()> {
+async fn an_account_is_never_overdrawn() -> anyhow::Result<()> {
     let client = TestBroker::start().client().await;
     client.ensure_topic("accounts", TopicOptions { key_index: true, ..TopicOptions::default() }).await?;
     let accounts = client.keys("accounts");
-
-    let deposit = Record::json(&Entry { cents: 500 })?.key("ada");
-    let opened = accounts.publish_if([deposit.clone()], [Condition::absent("ada")]).await?;
-    let again = accounts.publish_if([deposit], [Condition::absent("ada")]).await;
-    assert!(matches!(again, Err(KeyError::Mismatch { current, .. }) if current == Some(opened)));
+    accounts.put("ada", Record::json(&Entry { cents: 500 })?).await?;
 
     let (first, second) = tokio::join!(withdraw(&accounts, "ada", 300), withdraw(&accounts, "ada", 300));
-    assert_ne!(first.is_ok(), second.is_ok());
-    assert!(first.and(second).unwrap_err().is::<Overdrawn>());
-
-    if let Some(last) = accounts.get("ada").await? {
-        let Json(entry) = last.decode::<Json<Entry>>()?;
-        println!("{} cents at version {}", entry.cents, last.version());
-    }
+    assert_eq!(first?, 200);
+    assert!(second.unwrap_err().is::<Overdrawn>());
 
     let mut records = Vec::new();
     let mut history = accounts.history("ada");
@@ -59,8 +88,7 @@ async fn an_account_is_opened_once_and_never_overdrawn() -> anyhow::Result<()> {
 
 async fn with_compacted(topic: &str) -> anyhow::Result<Client> {
     let client = TestBroker::start().client().await;
-    let options = TopicOptions { key_index: true, cleanup: Cleanup::Compact, ..TopicOptions::default() };
-    client.ensure_topic(topic, options).await?;
+    client.ensure_topic(topic, TopicOptions::store()).await?;
     Ok(client)
 }
 
@@ -88,11 +116,11 @@ async fn a_timer_is_replaced_or_cancelled() -> anyhow::Result<()> {
     let timers = client.keys("timers");
     let mut consumer = client.group("reminders").topics(["timers"]).build().await?;
     for order in ["order-7", "order-8"] {
-        timers.publish_if([Record::new("early").key(order).deliver_after(HOUR / 2)], []).await?;
+        timers.schedule(order, "early", HOUR / 2).await?;
     }
 
-    timers.publish_if([Record::new("remind").key("order-7").deliver_after(HOUR)], []).await?; // sets or replaces
-    timers.publish_if([Record::tombstone("order-8")], []).await?; // cancels
+    timers.schedule("order-7", "remind", HOUR).await?; // sets or replaces
+    timers.cancel("order-8").await?;
 
     let mut fired = Vec::new();
     while let Ok(next) = tokio::time::timeout(2 * HOUR, consumer.next()).await {
@@ -116,8 +144,7 @@ async fn run_hourly(timers: Keys, job: Job) -> anyhow::Result<()> {
         return Ok(()); // cancelled, replaced, or done before a crash
     };
     send_report().await?;
-    let next = Record::new("report").key(key.clone()).deliver_after(HOUR);
-    match timers.publish_if([next], [Condition::at(key.clone(), due)]).await {
+    match timers.schedule(key, "report", HOUR).if_version(due).await {
         Ok(_) | Err(KeyError::Mismatch { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -127,11 +154,11 @@ async fn run_hourly(timers: Keys, job: Job) -> anyhow::Result<()> {
 async fn a_recurring_job_runs_until_it_is_cancelled() -> anyhow::Result<()> {
     let client = with_compacted("timers").await?;
     let timers = client.keys("timers");
-    timers.publish_if([Record::new("report").key("report")], [Condition::absent("report")]).await?;
+    timers.schedule("report", "report", Duration::ZERO).if_absent().await?;
 
     let cancel = async {
         sleep(HOUR * 5 / 2).await;
-        let cancelled = timers.publish_if([Record::tombstone("report")], []).await.expect("a tombstone");
+        let cancelled = timers.cancel("report").await.expect("a tombstone");
         assert_eq!(cancelled.offset(), 4, "each of three runs has published the next");
         sleep(2 * HOUR).await;
     };
