@@ -72,6 +72,8 @@ enum Command {
     Queue(queue::Options),
     /// Measure gets, histories and conditional puts on a topic with a key index
     Keys(keys::Options),
+    /// Increment one key from several processes, and measure each one's updates
+    HotKey(keys::hot_key::Options),
     /// Put given records through one call of the Rust client, and print their totals (for benches/width.sh)
     Calls(calls::Options),
 }
@@ -89,6 +91,7 @@ fn main() -> ExitCode {
         Some(Command::Read(options)) => read::run(&options),
         Some(Command::Queue(options)) => queue::run(&options),
         Some(Command::Keys(options)) => keys::run(&options),
+        Some(Command::HotKey(options)) => keys::hot_key::run(&options),
         Some(Command::Calls(options)) => calls::run(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),
     };

@@ -4,6 +4,7 @@
 //! each task has keys of its own, and names the version that it wrote last.
 
 mod busbar;
+pub(crate) mod hot_key;
 #[cfg(feature = "nats")]
 mod nats;
 

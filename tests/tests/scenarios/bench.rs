@@ -88,6 +88,18 @@ async fn a_load_on_a_new_topic_runs_while_a_node_is_stopped() -> anyhow::Result<
     cluster.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
+async fn three_processes_count_on_one_key_without_a_failure() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+
+    let output = bench(&format!("hot-key --server {} --replicas 1 --warmup 0 --duration 1", cluster.servers()));
+
+    assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(String::from_utf8_lossy(&output.stdout).matches(" 0 failed").count(), 3);
+    cluster.finish().await
+}
+
 #[test]
 #[ignore = "needs an optimised build"]
 fn the_disk_is_measured_and_left_clean() {
