@@ -65,6 +65,7 @@ mod kafka_groups;
 mod kafka_hostile;
 mod kafka_records;
 mod kafka_sasl;
+mod key_values;
 mod keys_http;
 mod keys_index;
 mod keys_jobs;

@@ -100,13 +100,33 @@ async fn migrate(_token: u64) -> anyhow::Result<()> {
 #[tokio::test(start_paused = true)]
 async fn a_migration_runs_under_a_lock() -> anyhow::Result<()> {
     let client = with_compacted("locks").await?;
-    let lock = client.keys("locks").lock("migration").acquire().await?;
+    let lock = client.keys("locks").lock("migration").value("web-1").acquire().await?;
     tokio::select! {
         done = migrate(lock.token()) => done?,
         () = lock.lost() => {}
     }
     lock.release().await?; // fails if the lock was lost
     assert_eq!(client.keys("locks").version("migration").await?, None);
+    Ok(())
+}
+
+async fn print_holders(client: &Client) -> anyhow::Result<()> {
+    let mut holders = client.keys("locks").lock("migration").watch();
+    loop {
+        let holder = holders.next().await?.map(|holder| holder.value);
+        println!("the lock is held by {holder:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn others_watch_the_holder_of_a_lock() -> anyhow::Result<()> {
+    let client = with_compacted("locks").await?;
+    let _lock = client.keys("locks").lock("migration").value("web-1").acquire().await?;
+    let holder = client.keys("locks").lock("migration").watch().next().await?.map(|holder| holder.value);
+    assert_eq!(holder.as_deref(), Some("web-1"));
+
+    let printed = tokio::time::timeout(Duration::from_secs(1), print_holders(&client)).await;
+    assert!(printed.is_err(), "the watch has ended: {printed:?}");
     Ok(())
 }
 
