@@ -47,11 +47,13 @@ impl CompactionController {
                     continue;
                 }
 
-                for partition in replica.replicas() {
-                    partition.due_index().prepare_for_compaction().await;
-                }
                 let earlier = failed.remove(&group).map(|(_, backoff)| backoff);
-                match replica.compact(&options, now_ms).await {
+                let compacted = replica.compact(&options, now_ms).await;
+                // A run that has failed may have rewritten some segments too.
+                if !compacted.as_ref().is_ok_and(|stats| stats.entries == 0) {
+                    replica.replicas().iter().for_each(|partition| partition.due_index().note_compaction());
+                }
+                match compacted {
                     Ok(stats) => tracing::info!(%group, ?stats, "compacted"),
                     Err(error) => {
                         tracing::warn!(%group, %error, "compaction failed; retrying later");

@@ -1,10 +1,14 @@
 //! The only writer of a partition's due index. The builder reads the partition as a consumer of committed records does,
 //! so it gets the bucket's records too, and no aborted ones.
 //!
+//! After a compaction, the builder *reviews* its rows while it has nothing else to do: it deletes those of removed
+//! records, and notes the new places of the others.
+//!
 //! Invariant: no retained record is skipped. While the log or the bucket can't be read, the covered offsets don't grow.
 
 use std::{
     error::Error,
+    ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -55,11 +59,18 @@ struct Build {
     unstored_since: Option<Instant>,
     /// Whether a write has failed. It may still have taken effect, so only the store knows what is covered.
     is_in_doubt: bool,
+    /// The offsets that the running review has yet to compare.
+    unreviewed: Range<Offset>,
     /// Kept only while there is more to read, because a reader makes a follower ask for each commit.
     reader: Option<Reader>,
 }
 
 impl Build {
+    fn new(rows: Rows, manifest: Manifest, unstored_since: Option<Instant>) -> Self {
+        let unreviewed = Offset::ZERO..Offset::ZERO;
+        Self { rows, manifest, unstored_since, is_in_doubt: false, unreviewed, reader: None }
+    }
+
     fn snapshot(&self) -> Snapshot {
         Snapshot { rows: self.rows.clone(), manifest: self.manifest.clone() }
     }
@@ -121,7 +132,10 @@ impl Builder {
         {
             // An earlier run may have deleted rows, so the next erasure must look.
             self.index().has_deletions.store(true, Relaxed);
-            return Ok(Build { rows, manifest, unstored_since: None, is_in_doubt: false, reader: None });
+            // A restart may have interrupted a review. The rows of timers leave with their keys' next records anyway.
+            let may_be_outdated = replica.config().cleanup.compacts() && !manifest.has_timers;
+            self.index().is_review_wanted.fetch_or(may_be_outdated, Relaxed);
+            return Ok(Build::new(rows, manifest, None));
         }
 
         rows.delete_all().await?;
@@ -130,7 +144,7 @@ impl Builder {
         let (log_start, _) = replica.bounds();
         let covered = log_start..log_start;
         let manifest = Manifest { at, covered, records: 0, has_timers: has_timers(replica), has_caught_up: false };
-        Ok(Build { rows, manifest, unstored_since: Some(Instant::now()), is_in_doubt: false, reader: None })
+        Ok(Build::new(rows, manifest, Some(Instant::now())))
     }
 
     /// Whether the index is not ahead of the log, nor so old that compaction has removed tombstones after it.
@@ -151,7 +165,11 @@ impl Builder {
         index.state.send_modify(|state| state.loaded = Some(build.snapshot()));
         while !build.is_in_doubt && build.manifest.fits(&self.replica) {
             applied.mark_unchanged();
-            match self.step(&mut build).await {
+            let mut stepped = self.step(&mut build).await;
+            if matches!(stepped, Ok(false)) {
+                stepped = Ok(self.review(&mut build).await);
+            }
+            match stepped {
                 Ok(true) => tokio::task::coop::consume_budget().await,
                 Ok(false) => {
                     let store_at = build.unstored_since.map(|since| since + MANIFEST_AGE);
@@ -193,7 +211,7 @@ impl Builder {
         } else if next.covered.end < last_stable {
             let mut current = match reader.take().filter(|reader| reader.next_offset() == next.covered.end) {
                 Some(reader) => reader,
-                None => self.replica.reader(next.covered.end)?.isolated(Isolation::Committed).listing_origins(),
+                None => self.reader_at(next.covered.end)?,
             };
             let records = self.read(&mut current, last_stable, next.has_timers).await?;
             next.covered.end = current.next_offset();
@@ -221,6 +239,47 @@ impl Builder {
         self.commit(build, change, next).await?;
         build.reader = reader.filter(|_| has_more);
         Ok(has_more)
+    }
+
+    /// Reviews some rows, if a review is running or wanted. Returns whether it has.
+    async fn review(&self, build: &mut Build) -> bool {
+        if build.unreviewed.is_empty() && self.index().is_review_wanted.swap(false, Relaxed) {
+            build.unreviewed = build.manifest.covered.clone();
+        }
+        build.unreviewed.start = build.unreviewed.start.max(build.manifest.covered.start);
+        if build.manifest.records == 0 {
+            build.unreviewed.start = build.unreviewed.end;
+        }
+        if build.unreviewed.is_empty() {
+            return false;
+        }
+
+        // Outdated rows lose no record, so a review that fails waits for the next compaction.
+        if let Err(error) = self.review_some(build).await {
+            tracing::debug!(group = %self.replica.group_id(), %error, "the index of due times was not reviewed");
+            build.unreviewed.start = build.unreviewed.end;
+        }
+        true
+    }
+
+    async fn review_some(&self, build: &mut Build) -> Result<(), Failure> {
+        let Range { start, end } = build.unreviewed;
+        let mut reader = self.reader_at(start)?;
+        let records = self.read(&mut reader, end, build.manifest.has_timers).await?;
+        let read_end = reader.next_offset().min(end);
+
+        let change = build.rows.read(move |rows, store| rows.outdated(store, start..read_end, &records)).await?;
+        // Otherwise the reader may have passed records that this replica lacks.
+        if build.manifest.fits(&self.replica) {
+            let manifest = build.manifest.clone();
+            self.commit(build, change, manifest).await?;
+        }
+        build.unreviewed.start = read_end;
+        Ok(())
+    }
+
+    fn reader_at(&self, offset: Offset) -> Result<Reader, Failure> {
+        Ok(self.replica.reader(offset)?.isolated(Isolation::Committed).listing_origins())
     }
 
     /// Reads about [`STEP_BYTES`], but not far beyond `end`.

@@ -91,6 +91,8 @@ struct DueIndex {
     wanted: Notify,
     /// Whether rows were deleted since the last erasure.
     has_deletions: AtomicBool,
+    /// Whether compaction has changed the log since the last review began.
+    is_review_wanted: AtomicBool,
     /// Whether an erasure waits for the builder.
     is_sweep_owed: AtomicBool,
     size_bytes: AtomicU64,
@@ -187,11 +189,11 @@ impl<'a> PartitionSchedule<'a> {
         Ok(())
     }
 
-    /// Gives a running builder a moment to read the tombstones that compaction is about to remove. A timer whose
-    /// tombstone it misses is still never delivered, but counts as waiting until its time. Cancel safe.
-    pub(crate) async fn prepare_for_compaction(self) {
-        if self.is_started() && has_timers(self.replica) {
-            drop(self.caught_up().await);
+    /// Has a running builder compare its rows with the log, in which compaction has removed and moved records.
+    pub(crate) fn note_compaction(self) {
+        if self.is_started() {
+            self.index().is_review_wanted.store(true, Relaxed);
+            self.index().wanted.notify_one();
         }
     }
 

@@ -290,6 +290,36 @@ impl Rows {
         Ok(Change { added, deleted })
     }
 
+    /// The change that makes the rows within `offsets` match `records`, which the log has there now, in offset order.
+    pub(super) fn outdated(
+        &self,
+        store: &dyn StateStore,
+        offsets: Range<Offset>,
+        records: &[(Row, Option<Source>)],
+    ) -> Result<Change, StateError> {
+        let mut stored = Vec::new();
+        self.visit_offsets(store, offsets, |row| {
+            stored.push(row);
+            true
+        })?;
+
+        let mut change = Change::default();
+        for row in stored {
+            let Ok(index) = records.binary_search_by_key(&row.offset, |(record, _)| record.offset) else {
+                change.deleted.push(row);
+                continue;
+            };
+            // The last of a record's rows is one by time, which has its place.
+            let (_, source) = records[index];
+            let Some((key, value)) = self.pairs(&row, source).pop() else { continue };
+            if store.get(&key)? != Some(value) {
+                change.deleted.push(row);
+                change.added.push((row, source));
+            }
+        }
+        Ok(change)
+    }
+
     /// Visits the records within `offsets` in their order, until the visitor returns false.
     pub(super) fn visit_offsets(
         &self,

@@ -38,6 +38,7 @@ test_both_layouts!(
     a_later_record_replaces_a_timer_and_an_expiry,
     a_lost_index_or_one_of_another_log_is_built_again,
     a_trim_deletes_all_rows_of_its_records,
+    compaction_deletes_rows_and_moves_places,
     a_topic_without_scheduled_records_gets_no_index,
 );
 
@@ -318,6 +319,31 @@ async fn a_trim_deletes_all_rows_of_its_records(partitions: u32) {
     world.driven(set.stop(false)).await;
     world.keys.store.delete(set.group_id()).await.unwrap();
     assert!(due_rows().is_empty());
+    world.stop().await;
+}
+
+async fn compaction_deletes_rows_and_moves_places(partitions: u32) {
+    let world = compaction::start(partitions).await;
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    for name in [b"a", b"b"] {
+        builder.push(1, Some(name), Some(&[7; 1 << 10]), &[(DELIVER_AT, "10")]).unwrap();
+    }
+    put_to(&world, &world.replica, builder.build(ProducerState::NONE)).await;
+    compaction::store(&world, &["a"]).await;
+    // Without a key index, a later record replaces nothing until compaction.
+    assert_eq!(all_waiting(&world).await, [0, 1]);
+
+    compaction::settle(&world, &compaction::OPTIONS).await;
+    let index = world.replica.due_index();
+    let mut changes = index.changes();
+    index.note_compaction();
+    world.driven(changes.changed()).await.unwrap();
+
+    let found = page(&world, &[range(0..3, 0)], 99, 10).await;
+    assert_eq!(offsets(&found), [1]);
+    let places = [(at(1), found.rows[0].record.place.unwrap())].into();
+    let at_places = world.driven(crate::partition::key_index::read_places(world.replica.group().log(), places)).await;
+    assert_eq!(at_places.len(), 1);
     world.stop().await;
 }
 
