@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use busbar_delivery::{
     dead_letter::restore_original_position,
+    key_expiry::EXPIRED_HEADER,
     times::{self, DELIVER_AT, EXPIRES_AT},
 };
 use busbar_proto::{
@@ -179,5 +180,11 @@ impl ConsumedRecord {
     /// [`Record::key_expires_after`](crate::Record::key_expires_after).
     pub fn key_expires_at_ms(&self) -> Option<i64> {
         times::key_expiry_ms(&self.view)
+    }
+
+    /// If this is the tombstone with which the leader has ended an expired key: the offset of the value that expired.
+    pub fn expired_offset(&self) -> Option<u64> {
+        let text = self.header(EXPIRED_HEADER).filter(|_| self.is_null())?;
+        str::from_utf8(text).ok()?.parse().ok()
     }
 }

@@ -4,7 +4,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use busbar_client::{Cleanup, Client, Compression, ConsumedRecord, Record, TopicOptions, v1};
-use busbar_tests::{cli::Busbar, process::ProcessCluster, topic, wait::within};
+use busbar_tests::{
+    cli::Busbar,
+    process::ProcessCluster,
+    topic,
+    wait::{eventually, within},
+};
 use busbar_views::{
     copy::{self, Copied, CopyOptions, Topics},
     reporter::{Reporter, Step},
@@ -110,6 +115,7 @@ async fn topics_are_copied_and_analyzed() -> anyhow::Result<()> {
         Box::pin(removed_records_fail_the_copy(&node)),
         Box::pin(an_arrival_before_the_end_keeps_the_copy_open(&node)),
         Box::pin(a_trim_during_the_copy_deletes_no_key(&node)),
+        Box::pin(keys_that_expire_during_the_copy_expire_in_the_target(&node)),
         Box::pin(a_pattern_reads_a_renamed_topic_once(&node)),
         Box::pin(hot_partitions_and_keys_are_found(&node)),
     )?;
@@ -327,6 +333,24 @@ async fn a_trim_during_the_copy_deletes_no_key(node: &Node) -> anyhow::Result<()
     node.publish("aging", [numbered(0).key("a"), numbered(1).key("b")]).await?;
     let copied = copy_beside(node, "aging", "aging2", Bound::default(), "topic trim aging --before 1").await?;
     assert_eq!(copied.records, 2);
+    Ok(())
+}
+
+async fn keys_that_expire_during_the_copy_expire_in_the_target(node: &Node) -> anyhow::Result<()> {
+    let options = TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::store() };
+    node.client.admin().create_topic("sessions", options).await?;
+    let lasting = numbered(0).key("lasting").key_expires_after(Duration::from_secs(3_600));
+    node.publish("sessions", [lasting, numbered(1).key("brief").key_expires_after(Duration::from_secs(2))]).await?;
+
+    // The command ends at the third record, which is the tombstone.
+    copy_beside(node, "sessions", "sessions2", Bound::default(), "sub sessions --from earliest --count 3").await?;
+    let copies = node.client.keys("sessions2");
+    eventually(LIMIT, "the copy expires", || async {
+        anyhow::ensure!(copies.get("brief").await?.is_none());
+        Ok(())
+    })
+    .await?;
+    assert!(copies.get("lasting").await?.context("the key is absent")?.key_expires_at_ms().is_some());
     Ok(())
 }
 

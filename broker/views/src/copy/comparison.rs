@@ -140,7 +140,7 @@ impl Comparison {
                 original = originals.next().await?;
             }
             let paired = original.take_if(|original| original.offset() == origin);
-            if paired.is_none() && origin >= originals.start && !copy.is_null() {
+            if paired.is_none() && origin >= originals.start && !copy.is_null() && !has_expired(&copy) {
                 deleted_keys.extend(key_digest(&copy).map(|digest| (digest, origin)));
             } else if !deleted_keys.is_empty()
                 && let Some(digest) = key_digest(&copy)
@@ -163,6 +163,12 @@ impl Comparison {
         self.out_of_order += originals.out_of_order;
         Ok(deleted_keys.into_values().collect())
     }
+}
+
+/// Whether the target deletes the copy's key as soon as it is compacted, so that it needs no tombstone of the source.
+fn has_expired(copy: &ConsumedRecord) -> bool {
+    let now_ms = || std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    copy.key_expires_at_ms().is_some_and(|at_ms| u128::from(at_ms.unsigned_abs()) <= now_ms())
 }
 
 /// The offset of a copy's original, if that is in the same partition and in `scope`.

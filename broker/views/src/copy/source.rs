@@ -60,11 +60,17 @@ impl Source {
             if state.high_watermark.min(until) <= found {
                 continue;
             }
-            let Some(until_ms) = part.until.time_ms else { return Ok(true) };
+            if part.until.time_ms.is_none() && !now.topic.key_index {
+                return Ok(true);
+            }
 
             let mut reader = Reader::new(&topics.source, topics.from, state.partition, &(found..readable.end));
             while let Some(record) = reader.next().await? {
-                if record.timestamp_ms() < until_ms {
+                let is_selected =
+                    record.offset() < until && part.until.time_ms.is_none_or(|ms| record.timestamp_ms() < ms);
+                // Nobody can stop keys from expiring, and the target ends its copies of these values by itself.
+                let ends_a_copy = record.expired_offset().is_some_and(|offset| offset < found);
+                if is_selected && !ends_a_copy {
                     return Ok(true);
                 }
             }

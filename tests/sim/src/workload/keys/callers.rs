@@ -22,7 +22,6 @@ use busbar_client::{
     Cleanup, Client, Condition, ConsumedRecord, KeyError, KeyRecord, Keys, Producer, Record, TopicOptions, Version,
     internal::publish_if_once, partition_of_key,
 };
-use busbar_delivery::key_expiry::EXPIRED_HEADER;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -160,9 +159,9 @@ impl Journal {
 
     /// Notes the record if it is the tombstone of an expiry, and returns whether it is.
     fn note_expiry(&self, record: &ConsumedRecord) -> bool {
-        let Some(version) = record.header(EXPIRED_HEADER) else { return false };
+        let Some(version) = record.expired_offset() else { return false };
         let (offset, checker::Record { key, .. }) = seen(record);
-        let expiry = Expiry { offset, key, version: number_in(version).unwrap_or(u64::MAX) };
+        let expiry = Expiry { offset, key, version };
         let is_new = self.entries().expiries.entry(record.partition()).or_default().insert(expiry);
         self.add("expiries", is_new.into());
         true
