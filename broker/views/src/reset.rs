@@ -389,6 +389,11 @@ impl Reset {
 
         let lookups = Vec::from_iter(saved.iter().map(|entry| resolve_saved(admin, topics[&entry.topic], entry)));
         let resolved: Vec<_> = stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await?;
+        // A source's progress replaces the group's own, so nothing stays unfinished that the source has finished. An
+        // offset that someone has written is no such progress, and may go back like any other.
+        if resolved.iter().all(|it| matches!(it.beyond, Beyond::Known(_) | Beyond::Unknown)) {
+            self.goes_back = Some(false);
+        }
         self.take_over(&saved, resolved);
         Ok(())
     }

@@ -76,6 +76,7 @@ async fn progress_is_more_than_the_committed_offset() -> anyhow::Result<()> {
         Box::pin(cancelled_timers_are_not_counted_or_listed(&node, "queue-timers", " --queue")),
         Box::pin(a_file_of_plain_offsets_needs_consent(&node)),
         Box::pin(a_copied_schedule_is_delivered_once(&node)),
+        Box::pin(a_copy_keeps_none_of_the_groups_own_records(&node)),
         Box::pin(a_continued_copy_replaces_the_earlier_progress(&node)),
         Box::pin(no_copy_strands_a_dead_letter_or_a_replay(&node)),
         Box::pin(dead_letters_in_a_chosen_topic_count_too(&node)),
@@ -158,6 +159,15 @@ async fn a_file_of_plain_offsets_needs_consent(node: &Node) -> anyhow::Result<()
     let mut of_a_longer_log = saved;
     of_a_longer_log["partitions"][0]["topic"] = "shorter".into();
     assert!(node.restore(restore, &of_a_longer_log).await?.stderr.contains("has no offset 7"));
+    Ok(())
+}
+
+async fn a_copy_keeps_none_of_the_groups_own_records(node: &Node) -> anyhow::Result<()> {
+    node.work_past_a_reminder("own", "--group own").await?;
+    node.run("group reset own-source --topic own --to 5").await?;
+    let reset = node.json("group reset own --to-group own-source --allow-data-loss").await?;
+    assert_eq!([&reset["skipped"], &reset["repeated"]], [1, 2]);
+    assert_eq!(node.backlog("own", "own").await?, json!([3, 0]));
     Ok(())
 }
 
