@@ -75,6 +75,9 @@ fn rewind(mut group: SavedGroup, earlier: Option<&SavedGroup>) -> PinnedGroup {
             SavedOffset { committed, text: String::new(), passes: Vec::new() }
         };
         let safe = match earlier.and_then(|earlier| earlier.offsets.get(key)) {
+            Some(earlier) if is_undone_by_reset(earlier, saved) => {
+                bare(earlier.committed.offset.min(saved.committed.offset))
+            }
             Some(earlier) if earlier.committed.offset <= saved.committed.offset => earlier.clone(),
             // An operator has moved the offset back since the earlier backup.
             Some(_) => bare(saved.committed.offset),
@@ -89,6 +92,17 @@ fn rewind(mut group: SavedGroup, earlier: Option<&SavedGroup>) -> PinnedGroup {
         *saved = safe;
     }
     PinnedGroup { group, rewound }
+}
+
+/// Whether a reset since the `earlier` backup has given the group records again that it had finished by then. A
+/// scheduled record may keep the offset in place, and the counts are upper bounds, so the passes must show a reset.
+fn is_undone_by_reset(earlier: &SavedOffset, newest: &SavedOffset) -> bool {
+    let [before, after] = [earlier, newest].map(|it| it.passes.last().map(|pass| (pass.claim, &pass.start)));
+    if before == after {
+        return false;
+    }
+    let [earlier, newest] = [earlier, newest].map(|it| Progress::of(it.committed.offset, &it.committed.state));
+    earlier.change_to(&newest, &(Offset::ZERO..earlier.read_end())).repeated > 0
 }
 
 /// Takes the leases out of a queue's state. Their records are then delivered again.
@@ -175,6 +189,7 @@ mod tests {
     use std::time::Duration;
 
     use busbar_delivery::{delayed_ranges::DelayedRange, state::DeliveryHistory};
+    use busbar_machine::group::Pass;
     use busbar_proto::{ClaimId, PartitionId, TopicId};
 
     use super::*;
@@ -215,6 +230,28 @@ mod tests {
         };
         assert_eq!(rewind(finished_up_to(50), Some(&finished_up_to(10))).rewound.len(), 1);
         assert_eq!(rewind(finished_up_to(50), Some(&finished_up_to(50))).rewound.len(), 0);
+    }
+
+    #[test]
+    fn an_earlier_backup_does_not_undo_a_reset_that_left_the_offset_in_place() {
+        let at = Offset::new;
+        let finished_up_to = |end: u64, was_reset: bool| {
+            let mut state = State::fresh(at(4));
+            state.done.insert(at(5), at(end));
+            let mut group = group(&[(0, 4)]);
+            for saved in group.offsets.values_mut() {
+                saved.committed.state = state.encode(at(4));
+                let pass = Pass { claim: ClaimId::new(1), start: (at(4), Bytes::new()), end: None };
+                saved.passes.extend(was_reset.then_some(pass));
+            }
+            group
+        };
+        // In the second case, the reset has gone forward.
+        for (newest_end, is_finished) in [(10, false), (60, true)] {
+            let pinned = rewind(finished_up_to(newest_end, true), Some(&finished_up_to(50, false)));
+            let restored = &pinned.group.offsets.values().next().unwrap().committed;
+            assert_eq!(Progress::of(restored.offset, &restored.state).is_finished(at(30), None), is_finished);
+        }
     }
 
     #[test]
