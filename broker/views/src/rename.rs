@@ -24,9 +24,9 @@ pub struct RenamedTopic {
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct RenameEffect {
-    /// `rule`, `policy`, `queue` or `group`.
+    /// `rule`, `topic`, `policy`, `queue` or `group`.
     pub kind: String,
-    /// The rule's id, or the name of the policy, queue or group; null for groups that could not be checked.
+    /// The rule's id, or the name of the topic, policy, queue or group; null for groups that could not be checked.
     pub name: Option<String>,
     pub text: String,
     /// Whether the rename needs `allow_data_loss` because of this.

@@ -115,6 +115,25 @@ async fn a_reset_gives_a_chosen_dead_letter_topic_no_default_retention() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rename_names_the_shared_dead_letters_that_rights_no_longer_cover() {
+    let node = single_node().await;
+    let broker = node.broker();
+    apply(&node, "topics: {t: {}, t.dlq: {}, other: {}}", "").await.unwrap();
+    let mut request = ops::RenameTopicRequest::default();
+    request.name = "t".to_owned();
+    request.new_name = "u".to_owned();
+    request.dry_run = true;
+
+    for want in [vec![], vec!["t.dlq"]] {
+        let effects = broker.renames.rename(&CONTEXT, &request).await.unwrap().effects;
+        let topics = effects.iter().filter(|effect| effect.kind == "topic");
+        assert_eq!(Vec::from_iter(topics.map(|effect| effect.name.as_str())), want);
+        broker.relations.add_companion(&CONTEXT, "other", "t.dlq").await.unwrap();
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_prune_keeps_dead_letters_that_are_named_after_one_topic_and_serve_a_listed_one() {
     let node = single_node().await;
     apply(&node, "topics: {t: {}, t.dlq: {}, t.dlq.replays: {}, other: {}}", "").await.unwrap();

@@ -1,6 +1,6 @@
 //! The rules, policies and queue settings that treat a renamed topic differently, because they go by name.
 
-use busbar_machine::catalog::{AnyRule, Catalog, Effect, NameChange, Right};
+use busbar_machine::catalog::{AnyRule, Catalog, Effect, NameChange, Right, Role, Tie};
 use busbar_proto::{ops, policy::Policy};
 
 use super::effect;
@@ -11,6 +11,20 @@ pub(super) fn effects(catalog: &Catalog, changes: &[NameChange]) -> Vec<ops::Ren
     for rule in catalog.acls().all() {
         if let Some(difference) = difference(changes, |name| rule.bears_on_topic(name)) {
             effects.push(effect("rule", &rule.id().to_string(), format!("{rule} {difference}")));
+        }
+    }
+
+    if let Some(NameChange { id, from, to }) = changes.first() {
+        let derived = catalog.topics().owned_by(*id).filter(|(_, link)| link.tie == Tie::Derived);
+        for (letters, _) in derived.filter(|(_, link)| link.role == Role::DeadLetters) {
+            if changes.iter().all(|change| change.id != letters.id) {
+                let name = letters.name.as_str();
+                let text = format!(
+                    "topic {name} is shared, so it keeps its name; rights on {from} or {to} then don't cover it, and \
+                     its readers need a rule that names it"
+                );
+                effects.push(effect("topic", name, text));
+            }
         }
     }
 
