@@ -135,7 +135,7 @@ struct ReplayArgs {
     /// Publish to this topic instead, partitioned by key, for all its groups
     #[arg(long, value_name = "TOPIC")]
     to: Option<TopicName>,
-    /// Include dead letters that are replayed or discarded, or whose record the group has finished after a reset
+    /// Include dead letters that are replayed or discarded, or whose record the group may have finished since
     #[arg(long)]
     all: bool,
     /// Report what would be replayed, without publishing anything
@@ -466,7 +466,7 @@ fn replayed_text(done: &Replay) -> String {
             "of them were resumed from an interrupted replay",
         ),
         (done.compacted, "of them is for a compacted topic", "of them are for compacted topics"),
-        (done.left_out + done.homeless + done.unverified + done.denied + done.refused, "left out", "left out"),
+        (done.left_out + done.homeless + done.unverified + done.denied + done.refused + done.uncertain, "left out", "left out"),
         (done.repeated + done.superseded + done.finished + done.due_again, "needs no replay", "need no replay"),
         (done.others, "record is not a dead letter", "records are not dead letters"),
     ] {

@@ -194,6 +194,8 @@ pub struct Replay {
     pub finished: u64,
     /// Dead letters whose record the group is about to get again after a reset.
     pub due_again: u64,
+    /// Dead letters whose record the group may have finished since it was reset or created again.
+    pub uncertain: u64,
     /// Records that are not dead letters.
     pub others: u64,
     pub to: Vec<ReplayTarget>,
@@ -207,7 +209,7 @@ pub struct Replay {
     pub waiting_groups: Vec<String>,
     /// The groups that get records which they had not given up, among those that the caller may see.
     pub other_groups: Vec<String>,
-    /// The last two keys, for people.
+    /// The last two keys, and the records that the replay has undone, for people.
     pub group_warnings: Vec<String>,
     /// Why dead letters were left out and what to do, for people.
     pub omissions: Vec<String>,
@@ -294,6 +296,7 @@ impl Replay {
             superseded: report.superseded,
             finished: report.finished,
             due_again: report.due_again,
+            uncertain: report.uncertain,
             others,
             to: report.to.into_iter().map(ReplayTarget::of).collect(),
             compacted,

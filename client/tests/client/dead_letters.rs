@@ -10,8 +10,8 @@ use busbar_client::{
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::{
-    fake::{Cluster, PublishFault, numbers},
-    groups::{committed, joined, member, next, until},
+    fake::{Cluster, PublishFault, START_MS, numbers},
+    groups::{committed, joined, member, next, until, work},
     soon,
 };
 
@@ -376,4 +376,74 @@ async fn a_value_that_compaction_has_removed_is_not_replayed_but_a_tombstone_is(
         let report = soon("the plan", plan).await.expect("a plan");
         assert_eq!((report.replayed(), report.superseded), want, "{offset}");
     }
+}
+
+/// Makes "t" compacted, and gives it a record for each key. Returns their dead letters, which are not stored yet.
+fn give_up_keys(cluster: &Cluster, keys: &[&str]) -> Vec<Record> {
+    cluster.edit_all(|state| state.topics.get_mut("t").expect("topic t").compacted = true);
+    let mut letters = Vec::new();
+    for (offset, key) in (0..).zip(keys) {
+        cluster.edit(0, |partition| partition.log.append_keyed(key, "old"));
+        let letter = given_up(Record::new("old").key((*key).to_owned()), "t", None, offset);
+        letters.push(letter.header("busbar-dlq-timestamp", (START_MS - 1).to_string()));
+    }
+    letters
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_record_that_arrives_during_a_republish_is_spared_or_named() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("t.dlq", 2);
+    // Each partition's dead letters get a journal entry of their own.
+    let letters = (0..).zip(give_up_keys(&cluster, &["a", "b"]));
+    store_letters(&client, letters.map(|(partition, letter)| letter.partition(partition))).await;
+
+    let has_entry = || {
+        cluster.edit_all(|state| state.topics.get("t.dlq.replays").is_some_and(|it| it.partitions[0].log.end() > 0))
+    };
+    let overtake = async {
+        while !has_entry() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        for key in ["a", "b"] {
+            cluster.edit(0, |partition| partition.log.append_keyed(key, "new"));
+        }
+    };
+    let dead = client.dead_letters("t.dlq");
+    let both = async { tokio::join!(dead.republish(DeadLetterFilter::pending()), overtake) };
+    let report = soon("the replay", both).await.0.expect("replayed");
+
+    assert_eq!((report.replayed(), report.superseded), (1, 1));
+    assert_eq!(cluster.values(0), ["old", "old", "new", "new", "old"]);
+    assert!(report.warnings.concat().contains("has undone t/0/2,"), "{report:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_replay_is_dropped_if_its_key_was_compacted_away_or_has_a_record_in_a_new_partition() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("t.dlq", 1);
+    let moved = numbers(100).into_iter().find(|key| partition_of_key(key.as_bytes(), 2) == 1).expect("a key");
+    let letters = give_up_keys(&cluster, &["deleted", moved.as_str(), "kept"]);
+    store_letters(&client, letters).await;
+    let mut consumer = joined(client.group("billing").topics(["t"])).await;
+    work(&mut consumer, 3).await;
+    soon("close", consumer.close()).await.expect("closed");
+    let dead = client.dead_letters("t.dlq");
+    let report = soon("the replay", dead.replay(DeadLetterFilter::pending(), None)).await.expect("replayed");
+    assert_eq!(report.replayed(), 3);
+
+    cluster.edit(0, |partition| {
+        partition.log.append_keyed("deleted", "");
+        partition.log.compacted.extend([0, 3]);
+    });
+    cluster.grow("t", 2);
+    cluster.edit(1, |partition| partition.log.append_keyed(&moved, "new"));
+
+    let mut consumer = joined(client.group("billing").topics(["t"])).await;
+    let mut record = next(&mut consumer).await;
+    while !record.is_replay() {
+        record.ack().expect("the delivery is current");
+        record = next(&mut consumer).await;
+    }
+    assert_eq!(record.key().expect("a key"), "kept");
 }

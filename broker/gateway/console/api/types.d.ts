@@ -387,6 +387,7 @@ export interface Replay {
   superseded: number;
   finished: number;
   due_again: number;
+  uncertain: number;
   refused: number;
   to: { topic: string; group?: string; letters: number }[];
   warnings: string[];

@@ -573,6 +573,9 @@ impl GroupShard {
         if !self.groups.contains_key(name) {
             let mut group = Group::new(name.as_str().len());
             group.last_claim = self.claim_floor;
+            if self.limits.has_level_15 {
+                group.claim_at_creation = self.claim_floor;
+            }
             if self.limits.has_level_14 {
                 group.set_filter_state(FilterState::New);
             }

@@ -93,6 +93,12 @@ pub(super) fn bytes_of(passes: &[Pass]) -> usize {
 }
 
 impl Group {
+    /// The highest claim that a deleted group of this name may have had. It is 0 if no group was deleted before, if the
+    /// group was created below feature level 15, or if it was restored.
+    pub fn claim_at_creation(&self) -> ClaimId {
+        self.claim_at_creation
+    }
+
     /// Replaces the passes of a partition that has a position.
     pub(super) fn set_passes(&mut self, key: PartitionKey, passes: Vec<Pass>) {
         let Some(position) = self.partitions.get_mut(&key) else { return };
@@ -106,6 +112,9 @@ pub(super) fn put_state(shard: &GroupShard, out: &mut BytesMut) {
     for position in shard.groups.values().flat_map(|group| group.partitions.values()) {
         position.passes.put(out);
     }
+    if shard.claim_floor.get() > 0 {
+        shard.groups.values().for_each(|group| group.claim_at_creation.put(out));
+    }
 }
 
 pub(super) fn read_state(shard: &mut GroupShard, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
@@ -115,6 +124,11 @@ pub(super) fn read_state(shard: &mut GroupShard, reader: &mut Reader<'_>) -> Res
             group.set_passes(key, Field::get(reader, "passes")?);
         }
         shard.bytes += group.bytes;
+    }
+    if shard.claim_floor.get() > 0 {
+        for group in shard.groups.values_mut() {
+            group.claim_at_creation = Field::get(reader, "claim at creation")?;
+        }
     }
     Ok(())
 }

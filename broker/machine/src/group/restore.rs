@@ -225,6 +225,10 @@ pub(super) fn apply(shard: &mut GroupShard, command: RestoreGroup) -> Result<Out
     topic_view::apply_view(shard, &topics);
     shard.ensure_group(&name);
     shard.change(&name, |group, _| {
+        if !has_offsets {
+            // The group continues the saved one, so the dead letters with earlier claims are its own.
+            group.claim_at_creation = ClaimId::new(0);
+        }
         if let Some(membership) = membership {
             group.set_membership(membership);
         }

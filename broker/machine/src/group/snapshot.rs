@@ -17,6 +17,7 @@
 //!   filters: for each group its filter, its patterns, and [ member's filter ]
 //!   hidden: the hidden topics, and for each group its hidden offsets
 //!   passes: for each partition of each group [ claim offset state end?(1) [ offset state ] ]
+//!           then, if the claim floor is above 0, for each group: its claim at creation
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
 //! raised limits, 7 `transactions`, 8 `queues`, and 9 `lineage`. The lowest version that holds the state is written, so
@@ -320,6 +321,7 @@ fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
     let Group {
         generation,
         last_claim,
+        claim_at_creation: _,
         idle_since_ms,
         membership: _,
         partitions,

@@ -94,6 +94,8 @@ impl Position {
 pub struct Group {
     pub(super) generation: Generation,
     pub(super) last_claim: ClaimId,
+    /// See [`Self::claim_at_creation`].
+    pub(super) claim_at_creation: ClaimId,
     /// When the last member left, in milliseconds since the Unix epoch.
     pub(super) idle_since_ms: i64,
     pub(super) membership: Membership,
@@ -120,6 +122,7 @@ impl Group {
         Self {
             generation: Generation::new(0),
             last_claim: ClaimId::new(0),
+            claim_at_creation: ClaimId::new(0),
             idle_since_ms: 0,
             membership: Membership::Native(Indexed::default()),
             partitions: BTreeMap::new(),

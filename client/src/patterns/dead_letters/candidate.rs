@@ -29,6 +29,8 @@ pub(super) struct Candidate {
     pub(super) partition: u32,
     pub(super) offset: u64,
     pub(super) origin: Origin,
+    /// The claim under which the group gave the record up, unless the origin is known only by its name.
+    pub(super) claim: Option<u64>,
     /// The original's timestamp, or else the dead letter's.
     pub(super) timestamp_ms: i64,
     pub(super) times: Times,
@@ -51,6 +53,7 @@ impl Candidate {
             partition: metadata.partition,
             offset: metadata.offset,
             origin: letter.origin(),
+            claim: letter.claim().filter(|_| letter.origin().id().is_some()),
             timestamp_ms: metadata.timestamp_ms.unwrap_or_else(|| letter.timestamp_ms()),
             times: Times { due_ms: time(DELIVER_AT), expires_ms: time(EXPIRES_AT) },
             key: letter.original_key().map(|key| key_hash(key)),

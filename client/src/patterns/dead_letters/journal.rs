@@ -29,7 +29,7 @@
 //! journal may have reached the bucket before the replayed records did. So the record that closes an entry has the
 //! header `busbar-dlq-stored`, and an entry whose records the restore has lost counts as `gone`.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, ops::Range, str::FromStr};
 
 pub(super) use busbar_delivery::journal::DISCARDED;
 use busbar_delivery::{
@@ -54,6 +54,9 @@ pub(super) const STORED_HEADER: &str = "busbar-dlq-stored";
 
 /// The [`Batch::to`] of dead letters whose record another dead letter replays. No topic can have this name.
 pub(super) const REPEATED: &str = "(repeated)";
+
+/// Reading through fewer dead letters than this is cheaper than opening their partition again behind them.
+const SKIPPED_MIN: u64 = 1000;
 
 /// One record of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -221,6 +224,21 @@ impl History {
         })
     }
 
+    /// The `stored` offsets of a partition, without the long runs of dead letters that are neither pending nor
+    /// published for all readers of a topic.
+    pub(super) fn unsettled(&self, partition: u32, stored: Range<u64>) -> Ranges {
+        let settled = [&self.replayed, &self.discarded].into_iter().filter_map(|letters| letters.get(&partition));
+        let mut settled: Ranges = settled.flat_map(|letters| letters.iter()).collect();
+        for (_, letters) in self.published.iter().filter(|((_, _, from), _)| *from == partition) {
+            settled = settled.without(letters);
+        }
+
+        let skipped: Ranges = settled.iter().filter(|(start, end)| end.distance_from(*start) >= SKIPPED_MIN).collect();
+        let mut whole = Ranges::default();
+        whole.insert(Offset::new(stored.start), Offset::new(stored.end));
+        whole.without(&skipped)
+    }
+
     /// What has become of a dead letter. A replay overrides an earlier discard.
     pub(super) fn state(&self, partition: u32, offset: u64) -> LetterState {
         if self.contains(partition, offset) {
@@ -350,6 +368,21 @@ mod tests {
 
         let states = [0, 1, 2].map(|offset| history.state(0, offset));
         assert_eq!(states, [LetterState::Pending, LetterState::Discarded, LetterState::Replayed]);
+    }
+
+    #[test]
+    fn only_long_runs_of_settled_dead_letters_are_skipped() {
+        let topic = TopicLineage::new(NOW, Vec::new());
+        let mut history = History::default();
+        for text in ["0 5-4999 t.for-group.g.replay", "0 5000-5499 (discarded)", "0 2000 t", "0 6000-6009 (repeated)"] {
+            history.add(&topic, 0, format!("{NOW} {text}").parse().expect("an entry"));
+        }
+        history.add(&topic, 0, Entry::End);
+
+        for (partition, want) in [(0, vec![(0, 5), (2000, 2001), (5500, 7000)]), (1, vec![(0, 7000)])] {
+            let unsettled = history.unsettled(partition, 0..7000);
+            assert_eq!(Vec::from_iter(unsettled.iter().map(|(from, to)| (from.get(), to.get()))), want);
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ use super::{
     candidate::{Candidate, Position, key_hash},
     journal::History,
     originals::{is_denied, is_forbidden},
+    outdated::Checked,
     reader::Scan,
     record::{REPLAYED_HEADER, parse_location},
     survey::Omission,
@@ -46,13 +47,13 @@ struct Held {
     originals: BTreeSet<u64>,
 }
 
-/// Reads each partition that a candidate concerns once, from the oldest original on. Notes in `checked_ends` up to which
-/// offset each candidate's origin was read.
+/// Reads each partition that a candidate concerns once, from the oldest original on. Notes in `checked` how far it has
+/// looked for each candidate.
 pub(super) async fn find(
     dead: &DeadLetters,
     target: &Target,
     candidates: &[Candidate],
-    checked_ends: &mut BTreeMap<Position, u64>,
+    checked: &mut BTreeMap<Position, Checked>,
 ) -> Result<Vec<(Position, Omission)>, DeadLetterError> {
     let cluster = &dead.cluster;
     // The flag says that the topic is the candidates' origin.
@@ -95,9 +96,11 @@ pub(super) async fn find(
                 };
                 if has_later {
                     omitted.push((candidate.position, Omission::Superseded));
-                } else if has_original(candidate) {
-                    checked_ends.insert(candidate.position, span.to);
+                    continue;
                 }
+                let checked = checked.entry(candidate.position).or_default();
+                checked.ends.push((span.partition, span.to));
+                checked.had_value |= has_original(candidate) && held.has_value_of(candidate);
             }
         }
     }
@@ -143,7 +146,7 @@ async fn id_if_compacted(cluster: &Arc<Cluster>, topic: &str) -> Result<Option<T
 
 /// The readable offsets of a topic, once they include all that its `partitions` hold now. An open transaction hides
 /// every record behind it, so this waits for those that are open now.
-async fn settled_spans(
+pub(super) async fn settled_spans(
     cluster: &Arc<Cluster>,
     topic: &str,
     partitions: BTreeSet<u32>,
@@ -235,6 +238,12 @@ impl Held {
         let should_be_stored = (stored.from..stored.to.min(shared_end)).contains(&candidate.offset);
         let was_compacted = should_be_stored && !self.originals.contains(&candidate.offset);
         has_later || (was_compacted && !candidate.is_tombstone)
+    }
+
+    /// Whether the candidate's own partition still has the original, and that is no tombstone.
+    fn has_value_of(&self, candidate: &Candidate) -> bool {
+        let is_stored = candidate.offset < candidate.origin.shared_end() && self.originals.contains(&candidate.offset);
+        is_stored && !candidate.is_tombstone
     }
 
     /// Whether another partition than the original's has a later record of the key. Only the timestamps can tell.

@@ -11,7 +11,7 @@
 //! | `audience` | which dead letters can be replayed, and who gets them |
 //! | `survey`, `candidate` | which dead letters need no replay, because of what has happened since |
 //! | `rereads`, `later_records` | two such causes: a reset of the group; a later record of the key |
-//! | `outdated` | the receiver's check for a later record that has arrived since the replay |
+//! | `outdated` | the check for a later record that has arrived since the survey |
 //! | `topic_finder` | the current name of a topic that is stored by its id |
 //! | `replayed` | finds the record that has replayed a dead letter to its group |
 //! | `discard` | marks dead letters that are not to be replayed |

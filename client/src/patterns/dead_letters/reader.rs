@@ -306,6 +306,17 @@ impl DeadLetters {
         Ok(DeadLetterReader { unread, ends, ..letters })
     }
 
+    /// Reads at least the dead letters that are pending, or were published for all readers of a topic.
+    pub(super) async fn read_unsettled(&self, history: History) -> Result<DeadLetterReader, DeadLetterError> {
+        let (stored, _) = stable_bounds(&self.cluster, &self.topic).await?;
+        let mut spans = Vec::new();
+        for Span { partition, from, to } in stored {
+            let unsettled = history.unsettled(partition, from..to);
+            spans.extend(unsettled.iter().map(|(from, to)| Span { partition, from: from.get(), to: to.get() }));
+        }
+        Ok(DeadLetterReader::new(self, spans, history, DeadLetterFilter::all()))
+    }
+
     /// Reads the replay history.
     pub(super) async fn history(&self) -> Result<History, DeadLetterError> {
         let journal = DerivedTopic::journal_of(&self.topic);

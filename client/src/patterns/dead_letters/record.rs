@@ -10,15 +10,14 @@ use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, TOPIC_HEADER, 
 use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};
 use bytes::Bytes;
 
-use super::{candidate::Position, journal::LetterState, topic_finder::Whereabouts};
+use super::{candidate::Position, journal::LetterState, outdated::Checked, topic_finder::Whereabouts};
 use crate::{consumer::ConsumedRecord, record::Record};
 
 /// The prefix of every metadata header.
 pub(super) const HEADER_PREFIX: &str = "busbar-dlq-";
 /// The header of a replayed record that holds the offset of its journal entry.
 pub(super) const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
-/// The header of a record in a replay topic with the offset of its compacted origin up to which the key has no later
-/// record.
+/// The header of a record in a replay topic whose origin is compacted. It holds a [`Checked`].
 pub(super) const CHECKED_HEADER: &str = "busbar-dlq-checked";
 
 /// A record that a consumer group gave up, read from a dead-letter topic. It dereferences to a [`ConsumedRecord`] whose
@@ -35,8 +34,8 @@ pub struct DeadLetterRecord {
     metadata: DeadLetterMetadata,
     state: LetterState,
     origin: Origin,
-    /// The value for [`CHECKED_HEADER`], once a replay has looked for later records.
-    pub(super) checked_end: Option<u64>,
+    /// Set once a replay has looked for later records in a compacted topic.
+    pub(super) checked: Option<Checked>,
 }
 
 /// How a dead letter relates to the topic that [`DeadLetterMetadata::topic`] names.
@@ -153,7 +152,7 @@ impl DeadLetterRecord {
     pub(super) fn new(record: ConsumedRecord, state: LetterState) -> Option<Self> {
         let mut metadata = DeadLetterMetadata::of(|name| record.header(name))?;
         metadata.topic_id = newest_header(&record, TOPIC_ID_HEADER);
-        Some(Self { record, metadata, state, origin: Origin::Named, checked_end: None })
+        Some(Self { record, metadata, state, origin: Origin::Named, checked: None })
     }
 
     /// Notes what has become of the topic with [`DeadLetterMetadata::topic_id`].
@@ -239,8 +238,8 @@ impl DeadLetterRecord {
         let DeadLetterMetadata { topic, offset, timestamp_ms, .. } = &self.metadata;
         if ReplayTopic::of(to).is_some_and(|replays| replays.origin == topic) {
             record = record.header(ORIGINAL_HEADER, original_position(*offset, *timestamp_ms));
-            if let Some(end) = self.checked_end {
-                record = record.header(CHECKED_HEADER, end.to_string());
+            if let Some(checked) = &self.checked {
+                record = record.header(CHECKED_HEADER, checked.to_string());
             }
         }
         record.header(REPLAYED_HEADER, self.location())

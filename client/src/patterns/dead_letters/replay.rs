@@ -29,6 +29,8 @@ use super::{
     candidate::Position,
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
+    originals::is_forbidden,
+    outdated::ReplayCheck,
     reader::{self, DeadLetterFilter, DeadLetterReader},
     record::{DeadLetterRecord, ENTRY_HEADER},
     report::ReplayReport,
@@ -195,6 +197,7 @@ pub(super) struct Replay<'a> {
     repeats_ahead: BTreeSet<Position>,
     /// The other repeats, which are marked once all records are stored.
     repeats_behind: BTreeSet<Position>,
+    check: ReplayCheck,
     report: ReplayReport,
 }
 
@@ -244,6 +247,7 @@ impl<'a> Replay<'a> {
             corrected_value: None,
             repeats_ahead: BTreeSet::new(),
             repeats_behind: BTreeSet::new(),
+            check: ReplayCheck::for_replay(),
             report: ReplayReport::default(),
         })
     }
@@ -380,7 +384,7 @@ impl<'a> Replay<'a> {
                 continue;
             };
 
-            letter.checked_end = survey.checked_end(&letter);
+            letter.checked = survey.checked(&letter);
             let record = self.longest_record(&letter, &destination);
             let producer = self.producer(&destination).await?;
             // Another topic may have taken the origin's name since the dead letter was read.
@@ -429,6 +433,12 @@ impl<'a> Replay<'a> {
 
     /// Writes one journal entry, then publishes its records.
     async fn publish(&mut self, to: &str, letters: &[DeadLetterRecord]) -> Result<(), DeadLetterError> {
+        // The survey may be minutes old. A dead letter that is left out here stays pending, and stands for its repeats.
+        let later = self.later_offsets(to, letters).await?;
+        let overtaken = BTreeSet::from_iter(later.into_keys().map(|(letter, _)| letter));
+        self.report.superseded += overtaken.len() as u64;
+        let letters = Vec::from_iter(letters.iter().filter(|letter| !overtaken.contains(&letter.position())).cloned());
+
         let Some(first) = letters.first() else { return Ok(()) };
         // Claim the producer name before the entry exists. A newer replay that resumes the entry then claims the name
         // later, and can't be fenced by this replay.
@@ -442,7 +452,7 @@ impl<'a> Replay<'a> {
         let started = Entry::Replay(Batch {
             of: self.lineage.id(),
             partition: first.partition(),
-            letters: offsets_of(letters),
+            letters: offsets_of(&letters),
             to: to.to_owned(),
             to_id,
             partitions: Some(partitions),
@@ -451,7 +461,30 @@ impl<'a> Replay<'a> {
         let entry = self.write(&started).await?;
         self.history.add(&self.lineage, entry, started);
 
-        self.deliver(entry, to, partitions, letters).await
+        self.deliver(entry, to, partitions, &letters).await
+    }
+
+    /// See [`ReplayCheck::later_offsets`]. Empty for a replay topic, whose receivers check each record themselves.
+    async fn later_offsets(
+        &mut self,
+        to: &str,
+        letters: &[DeadLetterRecord],
+    ) -> Result<BTreeMap<(Position, u32), u64>, DeadLetterError> {
+        if letters.is_empty() || ReplayTopic::of(to).is_some() {
+            return Ok(BTreeMap::new());
+        }
+
+        let id = self.producer(to).await?.topic_id();
+        let found = Box::pin(self.check.later_offsets(&self.dead.cluster, (to, id), letters)).await;
+        // The survey reads nothing from an empty topic, so it has not noticed the missing right.
+        if found.as_ref().is_err_and(is_forbidden) {
+            let warning = format!("you may not read {to}, so the replay may have undone its newest records");
+            if !self.report.warnings.contains(&warning) {
+                self.report.warnings.push(warning);
+            }
+            return Ok(BTreeMap::new());
+        }
+        found
     }
 
     /// Publishes an entry's records, spread over the first `partitions` of `to`.
@@ -490,8 +523,18 @@ impl<'a> Replay<'a> {
             }
         })?;
 
-        for (partition, offset) in targets.into_iter().zip(offsets) {
+        // Nothing can stop a record that arrives between the last check and the publish, so it is named.
+        let later = self.later_offsets(to, letters).await?;
+        let mut undone = Vec::new();
+        for ((letter, partition), offset) in letters.iter().zip(targets).zip(offsets) {
             stored.advance(partition, offset.saturating_add(1));
+            let replaced = later.get(&(letter.position(), partition)).filter(|later| **later < offset);
+            undone.extend(replaced.map(|later| format!("{to}/{partition}/{later}")));
+        }
+        if !undone.is_empty() {
+            let undone = undone.join(", ");
+            let warning = format!("the replay has undone {undone}, which arrived meanwhile: publish that again");
+            self.report.warnings.push(warning);
         }
         self.stored = Some(stored);
         *self.report.to.entry(to.to_owned()).or_default() += letters.len() as u64;

@@ -42,6 +42,10 @@ pub struct ReplayReport {
     pub finished: u64,
     /// Dead letters whose record the group is about to get again after a reset. They stay pending.
     pub due_again: u64,
+    /// Dead letters whose record the group may have finished since: they are from before 0.8.0 and the group was reset,
+    /// or the group was deleted and created again. They stay pending, and
+    /// [`DeadLetterFilter::all`](crate::DeadLetterFilter::all) replays them.
+    pub uncertain: u64,
     /// Records that are not dead letters.
     pub others: u64,
     /// The dead letters whose group can't get a replay, such as a Kafka group, by the cause. They stay pending.
@@ -51,7 +55,8 @@ pub struct ReplayReport {
     /// After a replay to a topic: the groups that get records which they had not given up. It has only the groups that
     /// the caller may see.
     pub other_groups: BTreeSet<String>,
-    /// Who else gets the records, and who does not get them yet, for people. A replay also logs these sentences.
+    /// Who else gets the records, who does not get them yet, and which records the replay has undone, for people. A
+    /// replay also logs these sentences.
     pub warnings: Vec<String>,
     /// Where the dead-letter topic's partitions ended, for [`DeadLetterFilter::before`](crate::DeadLetterFilter::before).
     pub ends: Vec<u64>,
@@ -67,7 +72,8 @@ impl ReplayReport {
     /// replay that has nothing else. Dead letters that need no replay never fail it.
     pub fn is_complete(&self) -> bool {
         let has_only_homeless = self.homeless > 0 && self.to.is_empty();
-        self.left_out + self.unverified + self.denied == 0 && self.refused.is_empty() && !has_only_homeless
+        let left = self.left_out + self.unverified + self.denied + self.uncertain;
+        left == 0 && self.refused.is_empty() && !has_only_homeless
     }
 
     /// A sentence for each kind of dead letter that was left out, with what to do. The names of options get
@@ -107,6 +113,11 @@ impl ReplayReport {
             format!(" that the group has finished since, after a reset: discard THEM, or repeat THEM with {all}");
         add(self.finished, "is for a record", "are for records", &rest);
         add(self.due_again, "is for a record", "are for records", " that the group gets again anyway, after a reset");
+        let rest = format!(
+            " that the group may have finished since it was reset or created again: discard THEM, or replay THEM with \
+             {all}"
+        );
+        add(self.uncertain, "is for a record", "are for records", &rest);
         for (cause, letters) in &self.refused {
             let [one, many] = ["its", "their"].map(|whose| format!("can't be replayed to {whose} group ({cause})"));
             add(*letters, &one, &many, &format!(": to publish THEM for all groups of the topic, use {republish}"));
@@ -126,6 +137,7 @@ mod tests {
         for (report, is_complete, advice) in [
             (ReplayReport { left_out: 1, ..one.clone() }, false, "batch limit"),
             (ReplayReport { unverified: 1, ..one.clone() }, false, "`--trust`"),
+            (ReplayReport { uncertain: 1, ..one.clone() }, false, "replay it with `--all`"),
             (ReplayReport { denied: 1, ..one.clone() }, false, "administrator"),
             (ReplayReport { refused: [("why".to_owned(), 1)].into(), ..one.clone() }, false, "`--republish`"),
             (ReplayReport { superseded: 1, ..ReplayReport::default() }, true, "discard"),

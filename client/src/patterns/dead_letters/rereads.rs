@@ -10,7 +10,10 @@
 //!   claim 4: fails, letter A │ reset │ no member yet               A is left out for now
 //!   claim 4: fails, letter A │ reset │ a reset skips the record    A is replayed
 //! ```
-//! Invariant: in doubt, the dead letter is replayed.
+//! A dead letter from before 0.8.0 has no claim. And of a group that was deleted and created again, nobody knows where
+//! it has started to read. Such dead letters are left out as uncertain if the group may have finished their records.
+//!
+//! Invariant: a dead letter is called finished only if that is certain.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -36,13 +39,33 @@ pub(super) struct Reread {
     /// The reset came after the dead letters with this claim or a lower one.
     claim: u64,
     is_finished: bool,
+    is_certain: bool,
+}
+
+/// The claims of all dead letters of one group and record.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Claims {
+    newest: u64,
+    /// A dead letter without a claim may have been written at any time.
+    has_unknown: bool,
+}
+
+impl Claims {
+    pub(super) fn add(&mut self, claim: Option<u64>) {
+        self.newest = self.newest.max(claim.unwrap_or(0));
+        self.has_unknown |= claim.is_none();
+    }
 }
 
 impl Reread {
-    /// Why the dead letter is left out, given the highest claim among all dead letters of its group and record.
-    pub(super) fn omission(&self, newest_claim: u64) -> Option<Omission> {
-        let omission = if self.is_finished { Omission::Finished } else { Omission::DueAgain };
-        (newest_claim <= self.claim).then_some(omission)
+    /// Why the dead letter is left out.
+    pub(super) fn omission(&self, claims: Claims) -> Option<Omission> {
+        let omission = match (self.is_certain && !claims.has_unknown, self.is_finished) {
+            (false, _) => Omission::Uncertain,
+            (true, true) => Omission::Finished,
+            (true, false) => Omission::DueAgain,
+        };
+        (claims.newest <= self.claim).then_some(omission)
     }
 }
 
@@ -81,8 +104,14 @@ pub(super) async fn find(cluster: &Arc<Cluster>, candidates: &[&Candidate]) -> R
             };
             for found in response.rereads {
                 let candidate = chunk.get(found.record as usize).filter(|candidate| is_deliverable(candidate));
-                let Some(&&Candidate { position, job, .. }) = candidate else { continue };
-                rereads.push(Reread { position, job, claim: found.claim, is_finished: found.is_finished });
+                let Some(&&Candidate { position, job, claim, .. }) = candidate else { continue };
+                // An unknown start says only that some group was deleted before this one was created. It takes a claim
+                // to tell that the dead letter is from that time.
+                if claim.map_or(found.is_start_unknown, |claim| claim > found.claim) {
+                    continue;
+                }
+                let is_certain = claim.is_some() && !(found.is_start_unknown && found.is_finished);
+                rereads.push(Reread { position, job, claim: found.claim, is_finished: found.is_finished, is_certain });
             }
         }
     }
@@ -91,10 +120,11 @@ pub(super) async fn find(cluster: &Arc<Cluster>, candidates: &[&Candidate]) -> R
 
 /// Whether the group has finished the record after a reset. `letter` must be its newest dead letter of that record.
 pub(crate) async fn is_finished_since(cluster: &Arc<Cluster>, letter: &DeadLetterRecord) -> Result<bool, ClientError> {
-    let Some(claim) = letter.claim().filter(|_| letter.origin().id().is_some()) else { return Ok(false) };
     let candidate = Candidate::of(letter);
+    let Some(newest) = candidate.claim else { return Ok(false) };
+    let claims = Claims { newest, has_unknown: false };
     let rereads = find(cluster, &[&candidate]).await?;
-    Ok(rereads.iter().any(|reread| reread.omission(claim) == Some(Omission::Finished)))
+    Ok(rereads.iter().any(|reread| reread.omission(claims) == Some(Omission::Finished)))
 }
 
 fn record_of(candidate: &Candidate) -> prepare_replay_request::Record {

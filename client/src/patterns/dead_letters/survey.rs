@@ -11,11 +11,13 @@ use super::{
     DeadLetterError, DeadLetterFilter, DeadLetterRecord, DeadLetters, ReplayReport,
     candidate::{Candidate, Position, hash, job_of, record_of},
     journal::History,
-    later_records, rereads,
+    later_records,
+    outdated::Checked,
+    rereads::{self, Claims},
     target::Target,
 };
 
-/// The dead letters of one page. Each page reads the whole dead-letter topic once.
+/// The dead letters of one page. Each page reads the other dead letters once.
 const PAGE_LETTERS_MAX: usize = 200_000;
 
 /// Why a dead letter is not published.
@@ -31,6 +33,8 @@ pub(super) enum Omission {
     Finished,
     /// The group gets the record anyway, after a reset.
     DueAgain,
+    /// The group may have finished the record since.
+    Uncertain,
 }
 
 impl Omission {
@@ -41,6 +45,7 @@ impl Omission {
             Self::Unreadable => &mut report.denied,
             Self::Finished => &mut report.finished,
             Self::DueAgain => &mut report.due_again,
+            Self::Uncertain => &mut report.uncertain,
         };
         *count += 1;
     }
@@ -62,8 +67,7 @@ struct Letters {
 #[derive(Default)]
 struct Page {
     omitted: BTreeMap<Position, Omission>,
-    /// Up to which offset a compacted origin has no later record of a dead letter's key.
-    checked_ends: BTreeMap<Position, u64>,
+    checked: BTreeMap<Position, Checked>,
     /// By [`record_of`].
     records: BTreeMap<u128, Letters>,
 }
@@ -107,9 +111,9 @@ impl<'a> Survey<'a> {
         Ok(self.page.omitted.get(&letter.position()).copied())
     }
 
-    /// Up to which offset the origin has no later record of the key. Call it after [`Self::omission`].
-    pub(super) fn checked_end(&self, letter: &DeadLetterRecord) -> Option<u64> {
-        self.page.checked_ends.get(&letter.position()).copied()
+    /// How far a compacted topic has no later record of the key. Call it after [`Self::omission`].
+    pub(super) fn checked(&self, letter: &DeadLetterRecord) -> Option<Checked> {
+        self.page.checked.get(&letter.position()).cloned()
     }
 
     /// The group of this dead letter, and those with a pending one for the same record. Call it after
@@ -135,7 +139,7 @@ impl<'a> Survey<'a> {
     }
 
     /// The dead letters of an interrupted replay that have become obsolete since. Its repeats are decided already.
-    /// The others get their [`Self::checked_end`].
+    /// The others get their [`Self::checked`].
     pub(super) async fn obsolete_among(
         dead: &'a DeadLetters,
         target: &'a Target,
@@ -149,7 +153,7 @@ impl<'a> Survey<'a> {
         let candidates = Vec::from_iter(letters.iter().map(Candidate::of));
         let page = survey.examine(&candidates, BTreeMap::new()).await?;
         for letter in letters {
-            letter.checked_end = page.checked_ends.get(&letter.position()).copied();
+            letter.checked = page.checked.get(&letter.position()).cloned();
         }
         Ok(page.omitted.into_keys().collect())
     }
@@ -208,24 +212,26 @@ impl<'a> Survey<'a> {
         mut records: BTreeMap<u128, Letters>,
     ) -> Result<Page, DeadLetterError> {
         let cluster = &self.dead.cluster;
-        // A caller who selects dead letters in any state asks for repeats. Only a dead letter with an id has a claim.
+        // A caller who selects dead letters in any state asks for repeats.
         let may_be_reread = |candidate: &&Candidate| {
-            let has_origin = candidate.origin.id().is_some();
-            self.selection.is_only_pending() && has_origin && self.target.returns_to(&candidate.topic, candidate.origin)
+            self.selection.is_only_pending() && self.target.returns_to(&candidate.topic, candidate.origin)
         };
         // The groups are asked before their dead letters are read. A record that has failed again is finished only
         // once its new dead letter is stored, so the read below then finds that dead letter.
         let asked = Vec::from_iter(candidates.iter().filter(may_be_reread));
         let rereads = rereads::find(cluster, &asked).await?;
 
-        let mut newest_claims: BTreeMap<u128, u64> = rereads.iter().map(|reread| (reread.job, 0)).collect();
-        if !records.is_empty() || !newest_claims.is_empty() {
-            let mut all = self.dead.read_with(self.history.clone(), DeadLetterFilter::all()).await?;
+        let mut claims: BTreeMap<u128, Claims> = rereads.iter().map(|reread| (reread.job, Claims::default())).collect();
+        if !records.is_empty() || !claims.is_empty() {
+            let mut all = if claims.is_empty() && self.selection.is_only_pending() {
+                self.dead.read_unsettled(self.history.clone()).await?
+            } else {
+                self.dead.read_with(self.history.clone(), DeadLetterFilter::all()).await?
+            };
             while let Some(letter) = all.next().await? {
                 let job = job_of(&letter);
-                if let Some(newest) = newest_claims.get_mut(&job) {
-                    // A dead letter without a claim may have been written at any time.
-                    *newest = letter.claim().unwrap_or(u64::MAX).max(*newest);
+                if let Some(claims) = claims.get_mut(&job) {
+                    claims.add(letter.claim());
                 }
                 if let Some(letters) = record_of(&letter).and_then(|record| records.get_mut(&record)) {
                     letters.count += 1;
@@ -238,12 +244,12 @@ impl<'a> Survey<'a> {
 
         let mut omitted = BTreeMap::new();
         for reread in &rereads {
-            omitted.extend(reread.omission(newest_claims[&reread.job]).map(|omission| (reread.position, omission)));
+            omitted.extend(reread.omission(claims[&reread.job]).map(|omission| (reread.position, omission)));
         }
         // A later record wins, because no option overrides it.
-        let mut checked_ends = BTreeMap::new();
-        omitted.extend(later_records::find(self.dead, self.target, candidates, &mut checked_ends).await?);
-        Ok(Page { omitted, checked_ends, records })
+        let mut checked = BTreeMap::new();
+        omitted.extend(later_records::find(self.dead, self.target, candidates, &mut checked).await?);
+        Ok(Page { omitted, checked, records })
     }
 
     fn was_republished(&self, letter: &DeadLetterRecord) -> bool {

@@ -229,6 +229,33 @@ async fn after_a_reset_a_replay_neither_repeats_nor_drops_a_job() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_whose_record_may_have_succeeded_since_needs_all() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
+    let client = cluster.client().await?;
+    let counts = async |filter| {
+        let report = replay(&client, "orders.dlq", filter).await?;
+        anyhow::Ok((report.replayed(), report.uncertain, report.is_complete()))
+    };
+    create(&client, "orders", Cleanup::Delete, ["paid", "fails again"].map(Record::new).to_vec()).await?;
+    work(&client, "search", "orders", &[false, false]).await?;
+    client.admin().allow_data_loss(true).delete_group("search").await?;
+    work(&client, "search", "orders", &[true, false]).await?;
+    assert_eq!(counts(DeadLetterFilter::pending()).await?, (1, 1, false));
+    assert_eq!(counts(DeadLetterFilter::all().at_offset(0)).await?, (1, 0, true));
+
+    // A dead letter of 0.7.0 has neither its topic's id nor a claim.
+    let metadata = [("group", "mail"), ("topic", "orders"), ("partition", "0"), ("offset", "0")];
+    let add = |letter: Record, (name, value): (&str, &'static str)| letter.header(format!("busbar-dlq-{name}"), value);
+    publish(&client, "orders.dlq", vec![metadata.into_iter().fold(Record::new("paid"), add)]).await?;
+    work(&client, "mail", "orders", &[true, true]).await?;
+    assert_eq!(client.dead_letters("orders.dlq").plan_replay(DeadLetterFilter::pending(), None).await?.replayed(), 1);
+    reset(&client, "mail", "orders", 0).await?;
+    work(&client, "mail", "orders", &[true, true]).await?;
+    assert_eq!(counts(DeadLetterFilter::pending()).await?, (0, 1, false));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replay_undoes_no_later_record_and_republishes_a_record_once() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[ONE_SHARD]).await?;
     let client = cluster.client().await?;

@@ -74,12 +74,13 @@ export function openReplay(topic, letters, onReplayed, signal) {
   const isReady = () => Number(planned()?.replayed) + Number(planned()?.taken_up) > 0;
   const run = async () => {
     const outcome = await replay(topic, { ...selection, ...target(), before: planned()?.ends });
-    const left = outcome.left_out + outcome.homeless + outcome.unverified + outcome.denied + outcome.refused;
+    const { homeless, unverified, denied, refused, uncertain } = outcome;
+    const left = outcome.left_out + homeless + unverified + denied + refused + uncertain;
     const sentences = [`Replayed ${plural(outcome.replayed, "dead letter")}.`];
     if (left > 0) sentences.push(`${count(left)} could not be replayed.`);
     const needless = outcome.repeated + outcome.superseded + outcome.finished + outcome.due_again;
     if (needless > 0) sentences.push(`${count(needless)} needed no replay.`);
-    if (isToGroup()) sentences.push(...outcome.group_warnings.map(sentence));
+    sentences.push(...outcome.group_warnings.map(sentence));
     toast(sentences.join(" "));
     onReplayed();
   };
@@ -149,6 +150,7 @@ function planView(outcome) {
     skipped(outcome.superseded, "the key has a later record, which a replay would undo."),
     skipped(outcome.finished, "the group has finished the record since, after a reset."),
     skipped(outcome.due_again, "the group gets the record again anyway, after a reset."),
+    skipped(outcome.uncertain, "the group may have finished the record since. Use `busbar dlq replay --all`."),
     skipped(homeless, "the topic of origin was deleted. Replay them to another topic."),
     skipped(unverified, "the original record could not be matched. Name the topic above to replay anyway."),
   ];
