@@ -466,7 +466,11 @@ fn replayed_text(done: &Replay) -> String {
             "of them were resumed from an interrupted replay",
         ),
         (done.compacted, "of them is for a compacted topic", "of them are for compacted topics"),
-        (done.left_out + done.homeless + done.unverified + done.denied + done.refused + done.uncertain, "left out", "left out"),
+        (
+            done.left_out + done.homeless + done.unverified + done.denied + done.refused + done.uncertain,
+            "left out",
+            "left out",
+        ),
         (done.repeated + done.superseded + done.finished + done.due_again, "needs no replay", "need no replay"),
         (done.others, "record is not a dead letter", "records are not dead letters"),
     ] {

@@ -398,9 +398,8 @@ async fn a_later_record_that_arrives_during_a_republish_is_spared_or_named() {
     let letters = (0..).zip(give_up_keys(&cluster, &["a", "b"]));
     store_letters(&client, letters.map(|(partition, letter)| letter.partition(partition))).await;
 
-    let has_entry = || {
-        cluster.edit_all(|state| state.topics.get("t.dlq.replays").is_some_and(|it| it.partitions[0].log.end() > 0))
-    };
+    let has_entry =
+        || cluster.edit_all(|state| state.topics.get("t.dlq.replays").is_some_and(|it| it.partitions[0].log.end() > 0));
     let overtake = async {
         while !has_entry() {
             tokio::time::sleep(Duration::from_millis(1)).await;
