@@ -1,6 +1,9 @@
 //! The only writer of a partition's due index. The builder reads the partition as a consumer of committed records does,
 //! so it gets the bucket's records too, and no aborted ones.
 //!
+//! Without timers, an index begins at the first offset that a query needs, and not with the whole history. If a later
+//! query needs earlier offsets, the builder *extends* the index backwards.
+//!
 //! After a compaction, the builder *reviews* its rows while it has nothing else to do: it deletes those of removed
 //! records, and notes the new places of the others.
 //!
@@ -37,6 +40,9 @@ use crate::partition::{
 const STEP_BYTES: usize = 1 << 20;
 /// The most trimmed records whose rows one write deletes.
 const TRIM_RECORDS: usize = 8 << 10;
+/// The bounds of the offsets by which one write extends the index. Between them, it follows the size of the records.
+const EXTENSION_OFFSETS_MIN: u64 = 4;
+const EXTENSION_OFFSETS_MAX: u64 = 64 << 10;
 /// While no query waits, new records are collected for this long, because each write is synced.
 const COLLECT_TIME: Duration = Duration::from_millis(100);
 /// A manifest that has moved on without new rows is stored after this time, which bounds what a restart reads.
@@ -59,6 +65,10 @@ struct Build {
     unstored_since: Option<Instant>,
     /// Whether a write has failed. It may still have taken effect, so only the store knows what is covered.
     is_in_doubt: bool,
+    /// The length of the next extension.
+    extension_offsets: u64,
+    /// Why the last extension has failed.
+    extension_failure: Option<String>,
     /// The offsets that the running review has yet to compare.
     unreviewed: Range<Offset>,
     /// Kept only while there is more to read, because a reader makes a follower ask for each commit.
@@ -67,8 +77,16 @@ struct Build {
 
 impl Build {
     fn new(rows: Rows, manifest: Manifest, unstored_since: Option<Instant>) -> Self {
-        let unreviewed = Offset::ZERO..Offset::ZERO;
-        Self { rows, manifest, unstored_since, is_in_doubt: false, unreviewed, reader: None }
+        Self {
+            rows,
+            manifest,
+            unstored_since,
+            is_in_doubt: false,
+            extension_offsets: EXTENSION_OFFSETS_MIN,
+            extension_failure: None,
+            unreviewed: Offset::ZERO..Offset::ZERO,
+            reader: None,
+        }
     }
 
     fn snapshot(&self) -> Snapshot {
@@ -141,9 +159,12 @@ impl Builder {
         rows.delete_all().await?;
         *rows.counts.lock().await = Counts::of_no_rows();
         let at = self.applied();
-        let (log_start, _) = replica.bounds();
-        let covered = log_start..log_start;
-        let manifest = Manifest { at, covered, records: 0, has_timers: has_timers(replica), has_caught_up: false };
+        let has_timers = has_timers(replica);
+        let (log_start, last_stable, _) = replica.log().stable_bounds();
+        let wanted_start = *self.index().wanted_start.lock();
+        let start = if has_timers { log_start } else { wanted_start.unwrap_or(last_stable).min(last_stable) };
+        let covered = start.max(log_start)..start.max(log_start);
+        let manifest = Manifest { at, covered, records: 0, has_timers, has_caught_up: false };
         Ok(Build::new(rows, manifest, Some(Instant::now())))
     }
 
@@ -167,7 +188,7 @@ impl Builder {
             applied.mark_unchanged();
             let mut stepped = self.step(&mut build).await;
             if matches!(stepped, Ok(false)) {
-                stepped = Ok(self.review(&mut build).await);
+                stepped = Ok(self.extend(&mut build).await || self.review(&mut build).await);
             }
             match stepped {
                 Ok(true) => tokio::task::coop::consume_budget().await,
@@ -239,6 +260,52 @@ impl Builder {
         self.commit(build, change, next).await?;
         build.reader = reader.filter(|_| has_more);
         Ok(has_more)
+    }
+
+    /// Extends the index towards the first offset that a query needs. Returns whether it has tried.
+    async fn extend(&self, build: &mut Build) -> bool {
+        let (log_start, _) = self.replica.bounds();
+        let wanted_start = {
+            let mut wanted = self.index().wanted_start.lock();
+            *wanted = wanted.map(|start| start.max(log_start)).filter(|start| *start < build.manifest.covered.start);
+            *wanted
+        };
+        let Some(wanted_start) = wanted_start.filter(|_| !build.manifest.has_timers) else { return false };
+
+        // The covered offsets go on being served, so a failure causes no pause. The next query asks again.
+        let failure = self.extend_once(build, wanted_start).await.err().map(|failure| failure.to_string());
+        if failure.is_some() {
+            *self.index().wanted_start.lock() = None;
+        }
+        let is_overtaken = self.replica.bounds().0 > wanted_start;
+        if failure.is_some() && failure != build.extension_failure && !is_overtaken {
+            let group = self.replica.group_id();
+            let partition = self.replica.partition();
+            tracing::warn!(%group, %partition, failure, "can't extend the index of due times; retrying");
+        }
+        build.extension_failure = failure;
+        true
+    }
+
+    async fn extend_once(&self, build: &mut Build, wanted_start: Offset) -> Result<(), Failure> {
+        let end = build.manifest.covered.start;
+        let start = Offset::new(end.get().saturating_sub(build.extension_offsets)).max(wanted_start);
+        let mut reader = self.reader_at(start)?;
+        let mut added = Records::new();
+        let mut reads = 0;
+        while reader.next_offset() < end {
+            let records = self.read(&mut reader, end, false).await?;
+            added.extend(records.into_iter().filter(|(row, _)| row.offset < end));
+            reads += 1;
+        }
+
+        let length = if reads > 2 { build.extension_offsets / 2 } else { build.extension_offsets * 2 };
+        build.extension_offsets = length.clamp(EXTENSION_OFFSETS_MIN, EXTENSION_OFFSETS_MAX);
+        if build.manifest.fits(&self.replica) {
+            let next = Manifest { covered: start..build.manifest.covered.end, ..build.manifest.clone() };
+            self.commit(build, Change { added, deleted: Vec::new() }, next).await?;
+        }
+        Ok(())
     }
 
     /// Reviews some rows, if a review is running or wanted. Returns whether it has.

@@ -19,6 +19,8 @@ use crate::env::{StateError, StateStore};
 const BLOCK_OFFSETS: u64 = 4 << 10;
 /// The most rows by which one count moves the position. After a restart, it takes several counts to reach the clock.
 const MOVE_ROWS_MAX: usize = 512 << 10;
+/// A count leaves out further spans once it has read this many rows at their ends.
+const EDGE_ROWS_MAX: usize = 32 << 10;
 /// The most rows that the correction of one count reads.
 const CORRECTION_ROWS_MAX: usize = 64 << 10;
 
@@ -64,13 +66,20 @@ impl Counts {
         // The whole blocks of the spans, and the index of each one's span.
         let mut middles = Vec::new();
         let mut owners = Vec::new();
+        let mut edge_rows = 0;
         for (index, span) in spans.iter().enumerate() {
+            if edge_rows >= EDGE_ROWS_MAX && !span.offsets.is_empty() {
+                counts.push(None);
+                continue;
+            }
+
             let Range { start, end } = span.offsets;
             let middle = whole_blocks(start..end).unwrap_or(end..end);
             let mut count: u64 = 0;
             for edge in [start..middle.start, middle.end..end] {
                 rows.visit_offsets(store, edge, |row| {
                     count += u64::from(row.position().is_some_and(|position| position >= span.from));
+                    edge_rows += 1;
                     true
                 })?;
             }

@@ -89,6 +89,8 @@ struct DueIndex {
     state: watch::Sender<State>,
     /// Tells the builder that a query waits for it.
     wanted: Notify,
+    /// The lowest offset that a query has needed, until the index covers it.
+    wanted_start: Mutex<Option<Offset>>,
     /// Whether rows were deleted since the last erasure.
     has_deletions: AtomicBool,
     /// Whether compaction has changed the log since the last review began.
@@ -197,7 +199,7 @@ impl<'a> PartitionSchedule<'a> {
         }
     }
 
-    /// The index, once it covers exactly the retained offsets that are stable now.
+    /// The index, once it covers no deleted offset, and reaches those that are stable now.
     async fn caught_up(self) -> Result<Snapshot, Refusal> {
         let (log_start, last_stable, _) = self.replica.log().stable_bounds();
         let is_reached = move |covered: &Range<Offset>| covered.start >= log_start && covered.end >= last_stable;
@@ -205,7 +207,7 @@ impl<'a> PartitionSchedule<'a> {
         if is_reached(&snapshot.manifest.covered) { Ok(snapshot) } else { Err(self.why_behind()) }
     }
 
-    /// The index, once it `is_reached`, or as it is after a limited time. It covers the offsets from the log start on.
+    /// The index, once it `is_reached`, or as it is after a limited time.
     async fn wait_until(self, is_reached: impl Fn(&Range<Offset>) -> bool + Send) -> Result<Snapshot, Refusal> {
         self.start();
         let index = self.index();

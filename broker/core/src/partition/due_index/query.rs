@@ -189,6 +189,9 @@ impl PartitionSchedule<'_> {
         // A trim deletes rows, so the caller must learn of each that came before the end of the scans.
         let (log_start, _) = self.replica.bounds();
         self.confirm(&snapshot)?;
+        if log_start < known.start {
+            return Err(unavailable("the log start has moved back"));
+        }
 
         let mut remaining = Vec::with_capacity(ranges.len());
         for ((range, span), count) in ranges.iter().zip(rest).zip(counts) {
@@ -222,20 +225,32 @@ impl PartitionSchedule<'_> {
         Ok(page)
     }
 
-    /// Waits for a limited time until the index covers `ranges`. Also returns the retained offsets that it covers.
+    /// Waits for a limited time until the index covers `ranges`, and fails unless it covers their start. Also returns
+    /// the offsets for which it answers: the index covers the ranges' part in them.
     pub(super) async fn covering(self, ranges: &[DueRange]) -> Result<(Snapshot, Range<Offset>), Refusal> {
-        let (_, last_stable, _) = self.replica.log().stable_bounds();
+        let (log_start, last_stable, _) = self.replica.log().stable_bounds();
+        let first = ranges.iter().find(|range| range.start < range.end).map(|range| range.start);
+        if let Some(first) = first {
+            let mut wanted = self.index().wanted_start.lock();
+            *wanted = Some(wanted.map_or(first, |start| start.min(first)));
+        }
+
         // Any later record may replace a timer.
         let last = ranges.last().filter(|_| !super::has_timers(self.replica));
         let wanted_end = last.map_or(last_stable, |last| last.end.min(last_stable));
         // `TrustPartialDueIndex` is a deliberate bug for the simulator's self-test.
         let is_trusted = planted(Bug::TrustPartialDueIndex);
-        let snapshot = self.wait_until(move |covered| is_trusted || covered.end >= wanted_end).await?;
+        let has_start = move |covered: &Range<Offset>, log_start: Offset| {
+            is_trusted || first.is_none_or(|first| covered.start <= first.max(log_start))
+        };
+        let is_reached =
+            move |covered: &Range<Offset>| has_start(covered, log_start) && (is_trusted || covered.end >= wanted_end);
+        let snapshot = self.wait_until(is_reached).await?;
 
         let (log_start, _) = self.replica.bounds();
         let end = if is_trusted { last_stable } else { snapshot.manifest.covered.end };
-        let first = ranges.first().map_or(wanted_end, |first| first.start.max(log_start));
-        if end <= first && end < wanted_end {
+        let has_nothing = end <= first.map_or(wanted_end, |first| first.max(log_start)) && end < wanted_end;
+        if has_nothing || !has_start(&snapshot.manifest.covered, log_start) {
             return Err(self.why_behind());
         }
         Ok((snapshot, log_start..end))

@@ -148,15 +148,16 @@ pub(super) struct Manifest {
 impl Manifest {
     /// Whether the rows are still of use to the replica.
     ///
-    /// The log start moves back when a replica that is catching up learns what the bucket has. A peer's checkpoint may
-    /// replace entries that were read.
+    /// With timers they must cover the whole log, whose start moves back when a replica that is catching up learns what
+    /// the bucket has. A peer's checkpoint may replace entries that were read.
     pub(super) fn fits(&self, replica: &Replica) -> bool {
         if self.has_timers != has_timers(replica) {
             return false;
         }
         let machine = replica.group().machine().read();
         let is_replaced = machine.installed_at() > Some(self.at.index);
-        !is_replaced && self.covered.start <= machine.partition(replica.slot()).log_start()
+        let is_whole = self.covered.start <= machine.partition(replica.slot()).log_start();
+        !is_replaced && (is_whole || !self.has_timers)
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -45,6 +45,7 @@ pub struct Survey {
 impl PartitionSchedule<'_> {
     /// Counts the scheduled records of ascending, disjoint ranges and parts. Cancel safe.
     pub(crate) async fn survey(self, ranges: &[DueRange], parts: &Ranges, now_ms: i64) -> Result<Survey, Refusal> {
+        self.start_at_end_without(ranges).await?;
         let (snapshot, known) = self.covering(&all_ranges(ranges, parts, now_ms)).await?;
         let future = DuePosition::after(now_ms);
         let waiting: Vec<Span> = ranges.iter().map(|range| Span::of(range, &known).without_dead_offsets()).collect();
@@ -92,6 +93,7 @@ impl PartitionSchedule<'_> {
     ) -> Result<(Vec<DueRow>, Option<DuePosition>), Refusal> {
         let all = all_ranges(ranges, parts, now_ms);
         let (_, last_stable, _) = self.replica.log().stable_bounds();
+        self.start_at_end_without(ranges).await?;
         let (snapshot, known) = self.covering(&all).await?;
         if all.last().is_some_and(|last| known.end < last.end.min(last_stable)) {
             return Err(self.why_behind());
@@ -102,6 +104,15 @@ impl PartitionSchedule<'_> {
         let listed = scan.await.map_err(unavailable)?;
         self.confirm(&snapshot)?;
         Ok(listed)
+    }
+
+    /// A new index begins at the first offset that is needed. A group without ranges may be far behind, and must not
+    /// make the due records of others wait for all that lies between.
+    async fn start_at_end_without(self, ranges: &[DueRange]) -> Result<(), Refusal> {
+        if ranges.is_empty() {
+            self.wait_until(|_| true).await?;
+        }
+        Ok(())
     }
 
     /// Whether the first records of `parts` have one that is not due. It does not start the index, and reads each record

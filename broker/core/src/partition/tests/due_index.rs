@@ -33,6 +33,7 @@ test_both_layouts!(
     pages_follow_the_due_times_and_say_what_remains,
     a_record_is_read_alone_with_its_producer,
     the_records_before_a_malformed_one_are_found,
+    an_index_begins_where_it_is_needed_and_grows_backwards,
     counts_are_exact_on_both_sides_of_the_clock,
     only_committed_records_are_covered_and_found,
     a_later_record_replaces_a_timer_and_an_expiry,
@@ -172,6 +173,24 @@ async fn the_records_before_a_malformed_one_are_found(partitions: u32) {
     assert_eq!(offsets(&found), [1, 0]);
     let records = world.driven(world.replica.due_index().read(&found.rows, usize::MAX)).await.unwrap();
     assert!(records.iter().all(Option::is_some));
+    world.stop().await;
+}
+
+async fn an_index_begins_where_it_is_needed_and_grows_backwards(partitions: u32) {
+    let world = World::among(partitions).await;
+    let times: Vec<i64> = (0..30).collect();
+    for chunk in times.chunks(7) {
+        schedule(&world, chunk).await;
+    }
+
+    let rows_by_offset =
+        || world.keys.pairs().iter().filter(|(key, _)| key[0] == b't' && key.get(13) == Some(&b'o')).count();
+    for start in [25, 9, 0] {
+        let found = page(&world, &[range(start..30, 0)], 99, 100).await;
+        assert_eq!(offsets(&found), Vec::from_iter(start..30));
+        assert_eq!(remaining(&page(&world, &[range(start..30, 0)], 0, 0).await), [(start, Some(30 - start))]);
+        assert_eq!(rows_by_offset() as u64, 30 - start);
+    }
     world.stop().await;
 }
 
