@@ -137,8 +137,13 @@ impl Batches {
     }
 
     pub(crate) fn has_timers(&self) -> bool {
+        self.has_timers_if(self.enables_timers)
+    }
+
+    /// Like [`Self::has_timers`], with a newer value of [`Self::enables_timers`].
+    pub(crate) fn has_timers_if(&self, enables_timers: bool) -> bool {
         let config = self.replica.config();
-        config.key_index && (config.cleanup.compacts() || self.enables_timers) && !self.has_replays
+        config.key_index && (config.cleanup.compacts() || enables_timers) && !self.has_replays
     }
 
     /// The offset up to which the log can be read now.

@@ -23,11 +23,11 @@ impl ResponseMemory for Unlimited {
     fn hold(&mut self, _: usize) {}
 }
 
-fn indexed(cleanup: Cleanup) -> TopicConfig {
+pub(super) fn indexed(cleanup: Cleanup) -> TopicConfig {
     TopicConfig { key_index: true, cleanup, ..TopicConfig::default() }
 }
 
-fn new_disk() -> TestDisk {
+pub(super) fn new_disk() -> TestDisk {
     TestDisk::new(Arc::new(MemoryState::default()))
 }
 
@@ -35,7 +35,7 @@ async fn wait_for_level(broker: &Broker) {
     assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V15).await);
 }
 
-async fn start_with_topic(disk: &TestDisk, config: TopicConfig) -> Node {
+pub(super) async fn start_with_topic(disk: &TestDisk, config: TopicConfig) -> Node {
     let node = start(disk, ANY_PORTS, None).await;
     wait_for_level(node.broker()).await;
     create_with(node.broker(), TOPIC, config).await;
@@ -77,7 +77,7 @@ async fn publish_batch(broker: &Broker, batch: Bytes) -> Result<u64, Refusal> {
     Ok(retried(attempt).await?.base_offset.get())
 }
 
-async fn put(broker: &Broker, key: &str, headers: &[(&str, &str)]) -> u64 {
+pub(super) async fn put(broker: &Broker, key: &str, headers: &[(&str, &str)]) -> u64 {
     publish_batch(broker, values([(key, headers)])).await.unwrap()
 }
 

@@ -20,6 +20,7 @@ mod network;
 mod ownership;
 mod purge;
 mod queue_policies;
+mod queue_timers;
 mod queues;
 mod read_barrier;
 mod rebuild;

@@ -29,7 +29,7 @@ use super::{
     turns,
 };
 use crate::{
-    cluster::{floor, shards::locate},
+    cluster::{LocalNode, floor, shards::locate},
     partition::{Replica, reader::Isolation},
     queue::{
         Batches, Handle, LedPartition, LocalQueue, Memory, OutageReport, PageRequest, QueuePartition, Stage,
@@ -87,6 +87,8 @@ pub(super) struct Leader {
     /// For a partition of the queue's replay topic, the origin.
     pub(super) topic: TopicName,
     pub(super) has_replays: bool,
+    /// Whether the topic had timers when the partition was opened.
+    had_timers: bool,
     term: Term,
     memory: Mutex<Memory>,
 }
@@ -127,6 +129,10 @@ fn resume(shared: &Arc<Shared>, group: &GroupName, key: PartitionKey) -> Result<
     Leader::open(shared, &node.queues.open(group), replica, key, topic, Opener { start: None, rules }).map(drop)
 }
 
+fn enables_timers(node: &LocalNode, replica: &Replica) -> bool {
+    node.catalog.read(|catalog| catalog.topics().by_id(replica.topic()).is_some_and(views::enables_timers))
+}
+
 impl Leader {
     /// Starts the task of a partition, unless that is running.
     pub(super) fn open(
@@ -139,8 +145,7 @@ impl Leader {
     ) -> Result<Arc<Handle>, Refusal> {
         let node = &shared.node;
         let now = clock(node).now;
-        let enables_timers =
-            node.catalog.read(|catalog| catalog.topics().by_id(replica.topic()).is_some_and(views::enables_timers));
+        let enables_timers = enables_timers(node, &replica);
         let mut state = queue.state.lock();
         let mut leader = None;
         if state.get(key).is_none() {
@@ -151,11 +156,12 @@ impl Leader {
             let mut batches = Batches::new(replica, node.queues.cache_budget.clone());
             batches.has_replays = has_replays;
             batches.enables_timers = enables_timers;
+            let had_timers = batches.has_timers();
             let handle = Handle::new(key, batches);
             state.add(handle.clone(), now);
             let topic = source.parse().unwrap_or_else(|_| topic.clone());
             leader =
-                Some(Self { shared: shared.clone(), queue: queue.clone(), handle, topic, has_replays, term, memory });
+                Some(Self { shared: shared.clone(), queue: queue.clone(), handle, topic, has_replays, had_timers, term, memory });
         }
 
         let handle = state.get(key).map(|slot| {
@@ -482,6 +488,11 @@ impl Leader {
         require_undisputed(node, replica)?;
         if replica.group().leadership().term != self.term {
             return Err(reopen("the partition has had an election"));
+        }
+
+        // The jobs that were read before are not known as timers, so the cancelled ones would still be leased.
+        if !self.had_timers && self.handle.batches.has_timers_if(enables_timers(node, replica)) {
+            return Err(reopen("the topic has got timers"));
         }
 
         self.require_same_name()?;
