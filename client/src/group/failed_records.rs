@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_delivery::progress::Progress;
+use busbar_delivery::progress::{Progress, Standing};
 use busbar_proto::{Offset, TopicId, v1::describe_group_response::Partition};
 use parking_lot::Mutex;
 
@@ -59,5 +59,30 @@ impl FailedRecords {
 fn first_unfinished<'a>(partition: &Partition, failures: &'a BTreeMap<Offset, String>) -> Option<&'a String> {
     let progress = Progress::described(partition);
     let mut stored = failures.range(Offset::new(partition.log_start.unwrap_or(0))..);
-    stored.find(|(failed, _)| progress.unfinished_within(**failed, failed.advance(1)) > 0).map(|(_, failure)| failure)
+    // A delayed range may span a failed record, but only records that were never delivered wait in it.
+    stored.find(|(failed, _)| progress.standing(**failed) == Standing::Unfinished).map(|(_, failure)| failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_delivery::{delayed_ranges::DelayedRange, state::State};
+    use busbar_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn a_dead_letter_between_scheduled_records_is_finished() {
+        let at = Offset::new;
+        // Two scheduled records wait among 10..40, and 40 is not done.
+        let mut state = State::fresh(at(10));
+        state.done.insert(at(10), at(40));
+        state.delayed.push(DelayedRange { start: at(10), end: at(40), released_before_ms: 0, due_ms: 9, waiting: 2 });
+        let committed = Some(v1::Committed { offset: 10, state: state.encode(at(10)), record_time_ms: 0 });
+        let partition = Partition { committed, ..Partition::default() };
+
+        let mut failures = BTreeMap::from([(at(20), "dead letter".to_owned())]);
+        assert_eq!(first_unfinished(&partition, &failures), None);
+        failures.insert(at(40), "retried".to_owned());
+        assert_eq!(first_unfinished(&partition, &failures).map(String::as_str), Some("retried"));
+    }
 }
