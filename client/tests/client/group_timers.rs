@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use busbar_client::{Cleanup, Client, Dedup, GroupConsumer, Reason, Record, TopicOptions};
+use busbar_delivery::progress::Progress;
+use busbar_proto::Offset;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -64,6 +66,23 @@ async fn waiting_costs_nothing_and_due_records_come_from_the_index() {
 
     assert_eq!(work_for(&mut consumer, 40 * SECOND).await, names((0..20).rev()));
     assert_eq!((cost(&cluster).1, committed(&cluster, 0)), (sent_bytes, Some(20)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_ranges_of_later_records_merge_while_none_is_due() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut consumer = joined(member(&client).window_records(WINDOW)).await;
+    for numbers in [0..10, 10..1_000] {
+        publish(&client, numbers.map(|number| delayed(number, HOUR))).await;
+        assert_eq!(work_for(&mut consumer, 20 * SECOND).await, names([]));
+    }
+
+    let progress = cluster.edit_all(|state| {
+        let committed = &state.group(GROUP).committed[&("t".to_owned(), 0)];
+        Progress::of(Offset::new(committed.offset), &committed.state)
+    });
+    assert_eq!(progress.read_end(), Offset::new(1_000));
+    assert!(progress.delayed().len() <= 2, "{progress:?}");
 }
 
 #[tokio::test(start_paused = true)]

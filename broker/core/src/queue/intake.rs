@@ -315,6 +315,7 @@ impl Intake {
             jobs.mark_done(offset, offset.advance(1));
             // A timer may have been cancelled before it was read.
             self.needs_count |= record.timer.is_some();
+            self.needs_count |= self.ranges.needs_merge();
         } else {
             jobs.add(offset, record.clone(), if is_early { Phase::NotDue { due_ms } } else { Phase::Due { turn: 0 } });
         }

@@ -19,6 +19,9 @@ use busbar_proto::{Offset, limits::DUE_RANGES_MAX};
 
 use super::{DelayedRange, DelayedRanges, NEVER};
 
+/// More ranges than this are worth a page that merges them.
+const UNMERGED_RANGES_MAX: usize = 2;
+
 /// The place of a record in the index of due times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DueKey {
@@ -92,6 +95,12 @@ impl DelayedRanges {
             return self.earliest_ms;
         }
         self.ranges.iter().filter(|range| range.start < end).map(|range| range.due_ms).min().unwrap_or(NEVER)
+    }
+
+    /// Whether to ask for a page although no record is due. New records add ranges, which only a page merges. Each
+    /// count of a group's lag reads the rows at both ends of every committed range.
+    pub fn needs_merge(&self) -> bool {
+        self.ranges.len() > UNMERGED_RANGES_MAX
     }
 
     /// The query for the records that wait below `end`; `None` if none does.

@@ -17,6 +17,11 @@ impl<R> Window<R> {
         (due_ms != NEVER && !has_inherited()).then_some(due_ms)
     }
 
+    /// See [`DelayedRanges::needs_merge`](crate::delayed_ranges::DelayedRanges::needs_merge).
+    pub fn ranges_need_merge(&self) -> bool {
+        self.ranges.needs_merge()
+    }
+
     /// The query for the spilled records that are due now.
     pub fn due_query(&mut self, clock: &Clock) -> Option<DueQuery> {
         self.spilled_due_ms()?;

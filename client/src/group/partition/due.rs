@@ -3,6 +3,7 @@
 //!
 //! Nothing is asked while records only wait, except for a *refresh*: a query that lets the committed offset and the
 //! count of delayed records catch up with the index, after records were delivered or timers may have been cancelled.
+//! A refresh also merges the ranges that new records have added.
 //!
 //! Invariants: a partition has one request or one page at a time. A page that can't be read whole is asked for again,
 //! because passing a row would lose its record.
@@ -129,10 +130,14 @@ impl DuePages {
         self.is_due = !self.lacks_index && due_ms.is_some_and(|due_ms| due_ms <= clock.shared_ms);
         let due_at = clock.at_shared_ms(due_ms?);
 
-        // A cancel is a new record.
-        if window.next_offset() > self.read_up_to && core.topic.view().checks_timers() {
+        if window.next_offset() > self.read_up_to {
             self.read_up_to = window.next_offset();
-            self.refreshes_left = REFRESHES_AFTER_NEW_RECORDS;
+            // A cancel is a new record.
+            if core.topic.view().checks_timers() {
+                self.refreshes_left = REFRESHES_AFTER_NEW_RECORDS;
+            } else if window.ranges_need_merge() {
+                self.refreshes_left = self.refreshes_left.max(1);
+            }
         }
         let refresh_at = self.refreshed_at.map_or(clock.now, |at| at + REFRESH_INTERVAL);
         let refresh_at = (self.refreshes_left > 0 || self.lacks_index).then_some(refresh_at);

@@ -52,6 +52,19 @@ fn waiting_records_cause_no_work_and_each_is_read_once_more() {
 }
 
 #[test]
+fn the_ranges_of_later_records_merge_while_none_is_due() {
+    let mut queue = Fixture::scheduled([1_000]);
+    assert!(queue.run_after(5 * SECOND).is_empty());
+
+    queue.log.extend([Logged { due_ms: Some(START_MS + 2_000_000), ..Logged::default() }; 2_000]);
+    for _ in 0..2 {
+        assert!(queue.run_after(SECOND).is_empty());
+    }
+    assert_eq!(queue.partition.backlog.source().delayed.len(), 1);
+    assert_eq!(queue.delayed(), 2_001);
+}
+
+#[test]
 fn the_offsets_that_the_index_does_not_cover_go_on_waiting() {
     let mut queue = Fixture::scheduled([1, 2, 1, 2, 9]);
     queue.indexed_end = Offset::new(2);

@@ -160,8 +160,16 @@ impl Leader {
             let handle = Handle::new(key, batches);
             state.add(handle.clone(), now);
             let topic = source.parse().unwrap_or_else(|_| topic.clone());
-            leader =
-                Some(Self { shared: shared.clone(), queue: queue.clone(), handle, topic, has_replays, had_timers, term, memory });
+            leader = Some(Self {
+                shared: shared.clone(),
+                queue: queue.clone(),
+                handle,
+                topic,
+                has_replays,
+                had_timers,
+                term,
+                memory,
+            });
         }
 
         let handle = state.get(key).map(|slot| {
