@@ -56,6 +56,8 @@ enum Cause {
     WrongTime(WrongTime),
     #[error("it expires before it is due: the TTL counts from the send, and must be longer than the delay")]
     ExpiresBeforeDue,
+    #[error("its key expires before it is due, which cancels it: the key's lifetime must be longer than the delay")]
+    KeyExpiresBeforeDue,
     #[error("it is delayed beyond the topic's retention ({0:?}): shorten the delay or raise the retention")]
     BeyondRetention(Duration),
 }
@@ -158,6 +160,10 @@ impl TimeChecks<'_> {
         let delay = record.delay(now_ms)?;
         if record.expires_before_due(now_ms) {
             return Some(Cause::ExpiresBeforeDue);
+        }
+        // A copy keeps its header in a topic where keys don't expire, and is delivered there.
+        if record.key_expires_before_due(now_ms) && self.topic.view().has_timers() {
+            return Some(Cause::KeyExpiresBeforeDue);
         }
         let retention = self.topic.view().retention;
         retention.filter(|retention| outlasts(delay, *retention)).map(Cause::BeyondRetention)

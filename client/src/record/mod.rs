@@ -254,6 +254,15 @@ impl Record {
         expiry.unix_ms(now_ms) <= due.unix_ms(now_ms)
     }
 
+    /// Whether the record is a value with a delivery time, and its key has expired by then.
+    pub(crate) fn key_expires_before_due(&self, now_ms: impl FnOnce() -> i64) -> bool {
+        let Some(due) = self.deliver_at.or_else(|| self.time_header(DELIVER_AT)) else { return false };
+        let Some(expiry) = self.key_expires_at.or_else(|| self.time_header(KEY_EXPIRES_AT)) else { return false };
+
+        let now_ms = now_ms();
+        !self.tombstone && expiry.unix_ms(now_ms) <= due.unix_ms(now_ms)
+    }
+
     /// Whether the record asks that its key expires, by its field or its header.
     pub(crate) fn has_key_expiry(&self) -> bool {
         !self.tombstone && (self.key_expires_at.is_some() || self.time_header(KEY_EXPIRES_AT).is_some())

@@ -48,3 +48,13 @@ async fn a_read_reports_the_expiry_and_a_watch_learns_of_the_end() {
     while !matches!(soon("an event", watch.next()).await.expect("no error"), KeyEvent::Delete(_)) {}
     assert!(soon("the get ends", keys.get("s-1")).await.expect("no error").is_none());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_timer_is_refused_if_its_key_expires_before_it_is_due() {
+    let (_cluster, client) = start(true, Cleanup::Compact).await;
+    let keys = client.keys("t");
+    let schedule = |delay: Duration| keys.schedule("s-1", "remind", delay).key_expires_after(LIFETIME).into_future();
+    let error = soon("the call ends", schedule(2 * LIFETIME)).await.expect_err("the timer would never be delivered");
+    assert!(error.to_string().contains("its key expires before it is due"), "{error}");
+    soon("the call ends", schedule(LIFETIME / 2)).await.expect("it is stored");
+}
