@@ -27,7 +27,7 @@ async fn a_tombstone_reaches_the_partitions_that_hold_its_key(cluster: &ProcessC
     ensure!(current.stderr.contains("still stores the value of 1 deleted key"), "{current:?}");
 
     let deleted = run(cluster, "pub t --key k --tombstone --positions").await?.success()?;
-    assert_eq!(deleted.stdout, format!("t/{own}/1\nt/{other}/1\n"));
+    assert_eq!(deleted.stdout, format!("t/{other}/1\nt/{own}/1\n"));
     let current = run(cluster, "sub t --current").await?.success()?;
     ensure!(!current.stderr.contains("warning"), "{current:?}");
 
@@ -36,6 +36,15 @@ async fn a_tombstone_reaches_the_partitions_that_hold_its_key(cluster: &ProcessC
     {
         let again = run(cluster, &format!("pub t --key k --tombstone --positions {flags}")).await?.success()?;
         assert_eq!(again.stdout, position);
+    }
+
+    for flags in ["", "--atomic"] {
+        let producer = cluster.client().await?.producer("t").build().await?;
+        let value = producer.send_and_wait(Record::new("secret").key("k").partition(other)).await?;
+        let line = format!(r#"pub t --input json --positions {flags} {{"key":"k","value":null}}"#);
+        let deleted = run(cluster, &line).await?.success()?;
+        ensure!(deleted.stdout.starts_with(&format!("t/{other}/{}\nt/{own}/", value.offset + 1)), "{deleted:?}");
+        ensure!(deleted.stdout.lines().count() == 2, "{deleted:?}");
     }
     Ok(())
 }

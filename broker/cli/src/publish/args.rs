@@ -231,7 +231,6 @@ impl Args {
 
     pub(super) fn parser(&self) -> Result<RecordParser, UsageError> {
         let content = match self.format() {
-            _ if self.tombstone => Content::Partition,
             InputFormat::Json => Content::Json { keep_partitions: self.keep_partitions },
             _ => self.key_separator.clone().map_or(Content::Value, Content::KeyAndValue),
         };

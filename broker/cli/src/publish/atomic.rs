@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{Args, format::RecordParser, input::Input, tally::PolicySummary};
+use super::{Args, format::RecordParser, input::Input, tally::PolicySummary, tombstone::Spreader};
 use crate::{
     availability::outage_text,
     batching,
@@ -52,6 +52,7 @@ struct Run<'a> {
     args: &'a Args,
     input: Input,
     parser: RecordParser,
+    spreader: Spreader,
     partitions: u32,
     /// With `--positions`: each line's number and its record.
     deliveries: Vec<(u64, Delivery)>,
@@ -62,11 +63,12 @@ pub(super) async fn run(
     client: &Client,
     args: &Args,
     (input, parser, partitions): (Input, RecordParser, u32),
+    spreader: Spreader,
     mut signals: ShutdownSignals,
 ) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     let mut producer = None;
-    let mut run = Run { args, input, parser, partitions, deliveries: Vec::new(), summary: Summary::default() };
+    let mut run = Run { args, input, parser, spreader, partitions, deliveries: Vec::new(), summary: Summary::default() };
     let published = tokio::select! {
         biased;
         () = signals.next() => Err(anyhow!("interrupted by a signal")),
@@ -153,16 +155,20 @@ impl Run<'_> {
             let place = || format!("{}, line {}", self.input.name, line.number);
             if let Some(record) = self.parser.parse(&line, || self.partitions).with_context(place)? {
                 pace.wait().await;
-                // The commit waits for the delivery.
-                let delivery = transaction.send(self.args.topic.as_str(), record).await.with_context(place)?;
-                if self.args.positions {
-                    ensure!(
-                        self.deliveries.len() < POSITIONS_MAX,
-                        "--positions takes {POSITIONS_MAX} records with --atomic"
-                    );
-                    self.deliveries.push((line.number, delivery));
+                let copies = self.spreader.copies(&record).await;
+                self.spreader.has_open_transaction = true;
+                for record in copies.into_iter().chain([record]) {
+                    // The commit waits for the delivery.
+                    let delivery = transaction.send(self.args.topic.as_str(), record).await.with_context(place)?;
+                    if self.args.positions {
+                        ensure!(
+                            self.deliveries.len() < POSITIONS_MAX,
+                            "--positions takes {POSITIONS_MAX} records with --atomic"
+                        );
+                        self.deliveries.push((line.number, delivery));
+                    }
+                    self.summary.records += 1;
                 }
-                self.summary.records += 1;
             }
             self.input.advance();
         }

@@ -10,8 +10,6 @@ use crate::protobuf::{SchemaIds, Schemas};
 /// What a line contains.
 pub(super) enum Content {
     Value,
-    /// The partition of a tombstone, or nothing to let the flags choose.
-    Partition,
     /// A key, this separator, and a value.
     KeyAndValue(Bytes),
     /// The output of `sub -o json`. With `keep_partitions`, keys do not choose the partition.
@@ -53,8 +51,6 @@ impl RecordParser {
         match &self.content {
             Content::Value if self.skips_blank_lines && bytes.trim_ascii().is_empty() => Ok(None),
             Content::Value => Ok(Some(Record { value: bytes.clone(), ..self.template.clone() })),
-            Content::Partition if bytes.is_empty() => Ok(Some(self.template.clone())),
-            Content::Partition => Ok(Some(self.template.clone().partition(std::str::from_utf8(bytes)?.parse()?))),
             Content::KeyAndValue(separator) => {
                 let at = bytes.windows(separator.len()).position(|window| window == separator);
                 if at.is_none() && bytes.trim_ascii().is_empty() {

@@ -7,6 +7,7 @@
 //! | `encoding`, `lines`, `json_items`, `format`, `json` | from bytes to text, lines and records |
 //! | `pace`, `positions` | `--rate`; `--positions` |
 //! | `not_lines`, `mistakes` | refusing input that has no lines; warnings about likely mistakes |
+//! | `tombstone` | repeating a tombstone in the other partitions that hold its key |
 //! | `publisher` | sending, and stopping early |
 //! | `atomic`, `conditional` | sending in one transaction; in one conditional publish |
 //! | `outage`, `tally` | reporting outages; counting and reporting outcomes |
@@ -49,6 +50,7 @@ use self::{
     outage::OutageWatch,
     publisher::Publisher,
     tally::Tally,
+    tombstone::Spreader,
 };
 use crate::{
     batching,
@@ -59,7 +61,7 @@ use crate::{
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     args.check()?;
-    let mut parser = args.parser()?;
+    let parser = args.parser()?;
     output::report_data_loss();
 
     let has_source = args.messages.is_empty() && !args.tombstone;
@@ -67,24 +69,23 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let client = args.server.connect().await?;
     let producer = args.producer(&client).build().await?;
     producer.check_schedule(&args.template()).await?;
-    let mut tombstones = None;
     if args.tombstone {
         tombstone::check(&client.admin(), args.topic.as_str(), &producer).await;
-        tombstones = Some(tombstone::input(&client, &producer, &mut parser).boxed_local().await?);
     }
+    let spreader = Spreader::new(&client, &producer, args.tombstone);
     mistakes::check_arguments(&args);
     let mut signals = ShutdownSignals::listen()?;
 
     // Reading starts only now, so that a failed start takes nothing from a pipe.
-    let mut input = match (source, tombstones) {
-        (Some(source), _) => Input::read(source, args.splitter(), args.not_lines()),
-        (None, Some(tombstones)) => tombstones,
-        (None, None) => args.message_input()?,
+    let mut input = match source {
+        Some(source) => Input::read(source, args.splitter(), args.not_lines()),
+        None if args.tombstone => Input::of_messages(&[String::new()]),
+        None => args.message_input()?,
     };
 
     // A transaction opens its own producer. The one above has only served to check the topic and count its partitions.
     if args.atomic {
-        return atomic::run(&client, &args, (input, parser, producer.partitions()), signals).await;
+        return atomic::run(&client, &args, (input, parser, producer.partitions()), spreader, signals).await;
     }
 
     if args.if_absent || args.if_version.is_some() {
@@ -93,7 +94,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
     let tally = RefCell::new(Tally::new(args.skip));
     let publisher =
-        Publisher { producer, input: &mut input, parser, pace: args.pace(), skip: args.skip, tally: &tally };
+        Publisher { producer, input: &mut input, parser, spreader, pace: args.pace(), skip: args.skip, tally: &tally };
     let mut positions = args.positions();
     let sending = publisher.run(OutageWatch::new(&client, &args.topic, args.timeout), &mut positions, &mut signals);
     let (sent, written) = batching::run_to_end(sending.boxed_local()).await;

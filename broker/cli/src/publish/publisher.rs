@@ -23,6 +23,7 @@ use super::{
     pace::Pace,
     positions::Positions,
     tally::{Failure, Tally},
+    tombstone::Spreader,
 };
 use crate::{availability, output, progress::Progress, signals::ShutdownSignals, units::duration_text};
 
@@ -35,8 +36,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 /// A smaller file is published before a progress bar could be read.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
-/// A line's number, and its record in flight.
-type InFlight = (u64, Delivery);
+/// A line's number, a record of it in flight, and whether that is the line's last. A tombstone may have copies.
+type InFlight = (u64, Delivery, bool);
 
 /// How the sending has ended.
 struct Stopped {
@@ -50,6 +51,7 @@ pub(super) struct Publisher<'a> {
     pub(super) producer: Producer,
     pub(super) input: &'a mut Input,
     pub(super) parser: RecordParser,
+    pub(super) spreader: Spreader,
     pub(super) pace: Pace,
     /// The lines to leave out at the start.
     pub(super) skip: u64,
@@ -149,11 +151,14 @@ impl Publisher<'_> {
             };
             if let Some(record) = record.with_context(|| format!("{}, line {}", self.input.name, line.number))? {
                 self.pace.wait().await;
-                // The place is reserved first, so that no cancellation falls between sending a record and tracking it.
-                let place = in_flight.reserve().await?;
-                match self.producer.send(record).await {
-                    Ok(delivery) => place.send((line.number, delivery)),
-                    Err(error) => self.refused(line.number, &error)?,
+                let copies = self.spreader.copies(&record).await;
+                for (record, is_last) in copies.into_iter().map(|copy| (copy, false)).chain([(record, true)]) {
+                    // The place is reserved first, so that no cancellation falls between sending and tracking a record.
+                    let place = in_flight.reserve().await?;
+                    match self.producer.send(record).await {
+                        Ok(delivery) => place.send((line.number, delivery, is_last)),
+                        Err(error) => self.refused(line.number, &error)?,
+                    }
                 }
             }
             self.input.advance();
@@ -199,12 +204,16 @@ impl Collector<'_> {
         mut outage: OutageWatch<'_>,
         positions: &mut Positions,
     ) {
-        while let Some((line, delivery)) = in_flight.recv().await {
+        while let Some((line, delivery, is_last)) = in_flight.recv().await {
             let outcome = outage.outcome(line, delivery).await;
             let mut tally = self.tally.borrow_mut();
             match outcome {
                 Ok(delivered) => {
-                    tally.acknowledged(line, delivered.duplicate);
+                    if is_last {
+                        tally.acknowledged(line, delivered.duplicate);
+                    } else {
+                        tally.count_acknowledgement(delivered.duplicate);
+                    }
                     positions.print(line, &delivered);
                     if delivered.topic() != self.topic {
                         tally.summary.count_split(delivered.topic());

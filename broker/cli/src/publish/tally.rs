@@ -167,12 +167,20 @@ impl Tally {
         Self { last_line: skip, ..Self::default() }
     }
 
-    /// Counts an acknowledgement. Call it in the order of the lines.
+    /// Counts the acknowledgement of a line's last record. Call it in the order of the lines.
     pub(super) fn acknowledged(&mut self, line: u64, is_duplicate: bool) {
+        self.count_acknowledgement(is_duplicate);
+        // A copy of the line's tombstone may have failed, and a resumed run must then repeat the line.
+        if self.first_failed != Some(line) {
+            self.last_line = line;
+        }
+    }
+
+    /// Counts an acknowledgement that completes no line.
+    pub(super) fn count_acknowledgement(&mut self, is_duplicate: bool) {
         self.summary.records += 1;
         self.summary.acknowledged += 1;
         self.summary.duplicates += u64::from(is_duplicate);
-        self.last_line = line;
     }
 
     pub(super) fn failed(&mut self, line: u64, failure: Failure) {
@@ -251,6 +259,16 @@ mod tests {
         assert_eq!(lines.text(), "lines 2, 4-6, 9 were not published: why");
         let added = (11..).step_by(2).take_while(|line| lines.add(*line, &failure(false))).count();
         assert_eq!(added, RANGES_MAX - 3);
+    }
+
+    #[test]
+    fn a_line_is_repeated_unless_all_copies_of_its_tombstone_are_stored() {
+        let mut tally = Tally::new(0);
+        tally.count_acknowledgement(false);
+        assert_eq!(tally.resume_after(), 0);
+        tally.failed(1, failure(false));
+        tally.acknowledged(1, false);
+        assert_eq!((tally.resume_after(), tally.summary.acknowledged), (0, 2));
     }
 
     #[test]
