@@ -68,7 +68,8 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     let mut producer = None;
-    let mut run = Run { args, input, parser, spreader, partitions, deliveries: Vec::new(), summary: Summary::default() };
+    let mut run =
+        Run { args, input, parser, spreader, partitions, deliveries: Vec::new(), summary: Summary::default() };
     let published = tokio::select! {
         biased;
         () = signals.next() => Err(anyhow!("interrupted by a signal")),
