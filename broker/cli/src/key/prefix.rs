@@ -11,6 +11,9 @@ use serde::Serialize;
 use super::read::{Printer, ReadArgs, wanted};
 use crate::output::{self, Format};
 
+/// Each page reads the whole topic, and deleted keys can leave a small one empty.
+const PAGE_KEYS_MIN: usize = 10_000;
+
 #[derive(clap::Args)]
 pub(super) struct PrefixArgs {
     /// A topic with a key index
@@ -54,8 +57,11 @@ pub(super) async fn list(args: &PrefixArgs) -> anyhow::Result<ExitCode> {
     // A page ends at the client's limit of memory, so any number of keys can be listed.
     let wanted = wanted(args.count);
     while printer.printed < wanted {
-        let page = list.clone().page(wanted - printer.printed).await?;
+        let page = list.clone().page(wanted.max(PAGE_KEYS_MIN)).await?;
         for record in &page.records {
+            if printer.printed == wanted {
+                break;
+            }
             printer.print(record, &printing).await?;
         }
         let Some(last_key) = page.next_after else { break };

@@ -55,14 +55,19 @@ pub(super) async fn list_keys(
         list = list.after(key);
     }
 
-    let reading = gateway.read_batches.scope(list.page(paging.limit()?));
+    // A key whose tombstone is read later takes a place in the client's page until then. So the client keeps as many
+    // keys as fit, or a few deleted ones would leave a small page empty.
+    let limit = paging.limit()?;
+    let reading = gateway.read_batches.scope(list.page(usize::MAX));
     let page = gateway.documents.read_page(reading).await??;
-    if payload_bytes(&page.records) > SMALL_BYTES {
+    let (records, rest) = page.records.split_at(limit.min(page.records.len()));
+    let last_key = if rest.is_empty() { page.next_after.as_ref() } else { records.last().and_then(|last| last.key()) };
+    if payload_bytes(records) > SMALL_BYTES {
         gateway.documents.require_room()?;
     }
 
-    let items = page.records.iter().map(VersionedRecord::of).collect();
-    Ok(gateway.documents.respond(KeyPage { items, next: page.next_after.as_deref().map(cursor) }))
+    let items = records.iter().map(VersionedRecord::of).collect();
+    Ok(gateway.documents.respond(KeyPage { items, next: last_key.map(|key| cursor(key)) }))
 }
 
 /// The key in base64. An empty cursor would stand for the first page, so the empty key is `=`.

@@ -148,6 +148,7 @@ async fn a_list_has_the_current_values_of_any_prefix_in_pages() {
             let page = api.get(&format!("{STORE}/keys?{query}&limit=1&after={cursor}")).await.json();
             found.extend(page["items"].as_array().unwrap_or_else(|| panic!("{page}")).iter().map(pair));
             after = page["next"].as_str().map(str::to_owned);
+            assert_eq!(page["items"].as_array().unwrap().len(), usize::from(!wanted.is_empty()), "{page}");
         }
         assert_eq!(found.join(" "), wanted, "{query}");
     }
