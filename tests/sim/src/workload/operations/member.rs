@@ -62,7 +62,12 @@ async fn live(operations: &Operations, group: Group, rng: &mut SimRng) -> anyhow
         // A commit also succeeds for a partition that is lost.
         if matches!(committed, Ok(Ok(()))) && consumer.stats().lost == lost {
             let mut shared = operations.shared.lock();
-            acknowledged.into_iter().for_each(|(id, handling)| shared.model.commit(group, id, handling));
+            for (id, handling) in acknowledged {
+                // A worker's commit also succeeds if its lease has ended, and another worker has finished the record.
+                if group != WORKERS || shared.model.is_last_handling(group, id, handling) {
+                    shared.model.commit(group, id, handling);
+                }
+            }
         }
         if is_over {
             break;

@@ -132,6 +132,10 @@ impl Model {
         handlings.len() - 1
     }
 
+    pub(super) fn is_last_handling(&self, group: Group, record: RecordId, handling: usize) -> bool {
+        self.handlings_of(group, record).count() == handling + 1
+    }
+
     pub(super) fn commit(&mut self, group: Group, record: RecordId, handling: usize) {
         self.handlings.entry((group, record)).or_default()[handling].ending = Ending::Committed;
     }
