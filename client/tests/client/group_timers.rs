@@ -140,6 +140,21 @@ async fn the_filter_and_a_trim_apply_to_records_from_the_index() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn records_that_the_filter_drops_hold_no_offset_back_until_their_time() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let record = |number: u32| match number {
+        3 | 4 => delayed(number, HOUR).header("kind", "other"),
+        6 => delayed(number, 30 * SECOND).header("kind", "job"),
+        _ => delayed(number, 5 * SECOND).header("kind", "job"),
+    };
+    publish(&client, (0..8).map(record)).await;
+    let mut consumer = joined(member(&client).window_records(WINDOW).filter("kind = 'job'")).await;
+    assert_eq!(work_for(&mut consumer, 20 * SECOND).await, names([0, 1, 2, 5, 7]));
+    assert_eq!(work_for(&mut consumer, 20 * SECOND).await, names([6]));
+    assert_eq!(committed(&cluster, 0), Some(8));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_timer_holds_no_offset_back_and_is_not_counted() {
     for window in [WINDOW, 100] {
         let (cluster, client) = with_timers().await;

@@ -5,6 +5,9 @@
 //! count of delayed records catch up with the index, after records were delivered or timers may have been cancelled.
 //! A refresh also merges the ranges that new records have added.
 //!
+//! The index knows no filter. So with a filter, a refresh *previews* the next records before they are due, and passes
+//! those that the group does not want. They would otherwise hold its committed offset back until their time.
+//!
 //! Invariants: a partition has one request or one page at a time. A page that can't be read whole is asked for again,
 //! because passing a row would lose its record.
 
@@ -31,7 +34,7 @@ use tonic::metadata::MetadataValue;
 use super::{AssignedPartition, reader::BufferedRecord};
 use crate::{
     cluster::{Cluster, channel::Channel, rpc::Rpc},
-    consumer::Core,
+    consumer::{Core, selection::Selection},
     decompression::BatchOpener,
     error::ClientError,
     keys::Leader,
@@ -43,6 +46,8 @@ use crate::{
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// The least time between two refreshes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The records in a preview after one that has passed some. Others have one record, because a rate limit counts them.
+const PREVIEW_RECORDS: u32 = 256;
 /// The index may learn of a cancel later than the member does, so new records cause this many refreshes.
 const REFRESHES_AFTER_NEW_RECORDS: u8 = 3;
 /// How often a member that rescans asks whether the feature level has risen.
@@ -62,6 +67,8 @@ struct Page {
     summary: PageSummary,
     rows: VecDeque<DueRow>,
     log_start: Offset,
+    /// The page is a preview that passes unwanted records.
+    passes_records: bool,
 }
 
 /// The queries of one partition.
@@ -80,6 +87,8 @@ pub(super) struct DuePages {
     read_up_to: Offset,
     /// The cluster is below feature level 15, so the window rescans, and a query only probes for the index.
     lacks_index: bool,
+    /// The last page was a preview that has passed unwanted records.
+    has_passed_records: bool,
     /// The requests that have failed in a row.
     failures: u32,
     /// The failed requests for due records, until the reader takes the count.
@@ -100,6 +109,7 @@ impl DuePages {
             refreshed_at: None,
             read_up_to: window.next_offset(),
             lacks_index: false,
+            has_passed_records: false,
             failures: 0,
             deferred: 0,
         }
@@ -166,7 +176,7 @@ impl DuePages {
             end: range.end.get(),
             due_ms: range.due_ms,
         });
-        let request = v1::DueRecordsRequest {
+        let mut request = v1::DueRecordsRequest {
             topic_id: leader.topic_id(),
             partition: owned.claim.partition.get(),
             ranges: ranges.collect(),
@@ -174,6 +184,12 @@ impl DuePages {
             max_records: if self.lacks_index { 0 } else { limits::DUE_RECORDS_MAX as u32 },
             wants_counts,
         };
+        let is_preview = wants_counts && !self.is_due && !self.lacks_index && core.selection.filter.is_some();
+        let preview = is_preview.then(|| core.selection.clone());
+        if is_preview {
+            request.until_ms = i64::MAX - 1;
+            request.max_records = if self.has_passed_records { PREVIEW_RECORDS } else { 1 };
+        }
         let request = GroupRequest { group: self.group.clone(), request };
 
         let (sender, response) = oneshot::channel();
@@ -184,7 +200,7 @@ impl DuePages {
         let closed = owned.closed.clone();
         let ask = async move {
             let page = match leader.send(&request).await {
-                Ok(response) => Page::decode(&cluster, &query, response).await,
+                Ok(response) => Page::decode(&cluster, &query, preview.as_ref(), response).await,
                 Err(error) => Err(error),
             };
             // The leader may have changed, unless it has given one of its own reasons.
@@ -257,13 +273,22 @@ impl DuePages {
         Some((page.summary.clone(), row))
     }
 
+    pub(super) fn plan_refresh(&mut self) {
+        self.refreshes_left = self.refreshes_left.max(1);
+    }
+
     pub(super) fn abandon_page(&mut self) {
         self.page = None;
     }
 
     /// Ends the page if all its rows are taken.
     pub(super) fn finish_page(&mut self, window: &mut Window<BufferedRecord>) {
-        let Some(Page { summary, .. }) = self.page.take_if(|page| page.rows.is_empty()) else { return };
+        let Some(Page { summary, passes_records, .. }) = self.page.take_if(|page| page.rows.is_empty()) else { return };
+        if passes_records && !self.has_passed_records {
+            self.plan_refresh();
+        }
+        self.has_passed_records = passes_records;
+
         // The index looks only so far for the first record that waits, so a further query may get further.
         if window.finish_page(&summary) {
             self.refreshes_left = self.refreshes_left.max(1);
@@ -276,25 +301,43 @@ impl Page {
     async fn decode(
         cluster: &Cluster,
         query: &DueQuery,
+        preview: Option<&Selection>,
         response: v1::DueRecordsResponse,
     ) -> Result<Self, ClientError> {
         let v1::DueRecordsResponse { records, next, covered_end, log_start, remaining } = response;
-        let next = next.map(|next| DueKey { due_ms: next.due_ms, offset: Offset::new(next.offset) });
-        let remaining: Vec<_> = remaining.iter().map(|it| (Offset::new(it.start), it.count)).collect();
+        let mut next = next.map(|next| DueKey { due_ms: next.due_ms, offset: Offset::new(next.offset) });
+        let mut remaining: Vec<_> = remaining.iter().map(|it| (Offset::new(it.start), it.count)).collect();
 
         let mut rows: VecDeque<DueRow> = VecDeque::with_capacity(records.len());
         for v1::DueRecord { offset, due_ms, batch } in records {
             let key = DueKey { due_ms, offset: Offset::new(offset) };
             // The cursor passes all keys before a row, so a row that is out of order would lose records.
-            if due_ms > query.until_ms || rows.back().is_some_and(|previous| previous.key >= key) {
+            let is_early = preview.is_none() && due_ms > query.until_ms;
+            if is_early || rows.back().is_some_and(|previous| previous.key >= key) {
                 return Err(ClientError::Protocol("a broker returned due records out of order".to_owned()));
             }
             let record = if batch.is_empty() { None } else { Some(open_record(cluster, key.offset, batch).await?) };
             rows.push_back(DueRow { key, record });
         }
 
+        let mut passes_records = false;
+        if let Some(selection) = preview {
+            // From the first wanted record on, all go on waiting. So does a removed one, whose loss a trim must count.
+            let is_unwanted = |row: &DueRow| row.record.as_ref().is_some_and(|(_, view)| !selection.wants(view));
+            passes_records = rows.front().is_some_and(is_unwanted);
+            let kept: Vec<DueKey> = rows.drain(..).skip_while(is_unwanted).map(|row| row.key).collect();
+            next = kept.first().copied().or(next);
+            for key in kept {
+                let index = query.ranges.partition_point(|range| range.end <= key.offset);
+                if let Some((first, count)) = remaining.get_mut(index) {
+                    *first = key.offset.min(*first);
+                    *count = count.map(|count| count.saturating_add(1));
+                }
+            }
+        }
+
         let summary = query.summary(Offset::new(covered_end), next, &remaining);
-        Ok(Self { summary, rows, log_start: Offset::new(log_start) })
+        Ok(Self { summary, rows, log_start: Offset::new(log_start), passes_records })
     }
 }
 

@@ -291,6 +291,8 @@ impl PartitionReader {
         }
 
         let Some(mut truncated) = self.window.truncate(self.log_start, clock) else { return };
+        // Without a new count, the next trim would report the same delayed records again.
+        self.due.plan_refresh();
         self.removed += truncated.records;
         if let Some(earlier) = self.unreported.take() {
             truncated.offsets.start = truncated.offsets.start.min(earlier.offsets.start);
