@@ -12,6 +12,7 @@ mod overload;
 mod propagation;
 mod queue;
 mod read;
+mod scheduled;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
@@ -74,6 +75,10 @@ enum Command {
     Keys(keys::Options),
     /// Increment one key from several processes, and measure each one's updates
     HotKey(keys::hot_key::Options),
+    /// Measure what waiting scheduled records cost, and how late due ones are delivered, in a group and a queue
+    Scheduled(scheduled::Options),
+    /// Put keys that expire together, and measure how late their tombstones are
+    Expiry(scheduled::expiry::Options),
     /// Put given records through one call of the Rust client, and print their totals (for benches/width.sh)
     Calls(calls::Options),
 }
@@ -92,6 +97,8 @@ fn main() -> ExitCode {
         Some(Command::Queue(options)) => queue::run(&options),
         Some(Command::Keys(options)) => keys::run(&options),
         Some(Command::HotKey(options)) => keys::hot_key::run(&options),
+        Some(Command::Scheduled(options)) => scheduled::run(&options),
+        Some(Command::Expiry(options)) => scheduled::expiry::run(&options),
         Some(Command::Calls(options)) => calls::run(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),
     };

@@ -253,7 +253,7 @@ impl<S: Store> Task<S> {
 }
 
 /// Maps consecutive numbers to ones that look random.
-fn scatter(number: u64) -> u64 {
+pub(crate) fn scatter(number: u64) -> u64 {
     let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ (mixed >> 32)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 16
 }

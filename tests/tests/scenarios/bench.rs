@@ -100,6 +100,22 @@ async fn three_processes_count_on_one_key_without_a_failure() -> anyhow::Result<
     cluster.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an optimised build"]
+async fn scheduled_records_and_expiring_keys_are_measured() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+
+    for (line, figure, times) in [
+        ("scheduled --waiting 5000 --warmup 0 --idle 0.1 --rate 100 --duration 1", ": 100 late by", 2),
+        ("expiry --keys 2000 --after 2", ": 2000 late by", 1),
+    ] {
+        let output = bench(&format!("{line} --server {} --replicas 1", cluster.servers()));
+        assert_eq!(output.status.code(), Some(0), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(String::from_utf8_lossy(&output.stdout).matches(figure).count(), times, "{line}");
+    }
+    cluster.finish().await
+}
+
 #[test]
 #[ignore = "needs an optimised build"]
 fn the_disk_is_measured_and_left_clean() {
