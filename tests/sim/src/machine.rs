@@ -309,7 +309,12 @@ impl Machine {
 
     /// Whether the wall clock is ahead of the true time.
     pub fn is_clock_ahead(&self) -> bool {
-        *self.clock.ahead_ms.lock() > 0
+        self.clock_ahead_ms() > 0
+    }
+
+    /// The wall clock's offset from the true time.
+    pub fn clock_ahead_ms(&self) -> i64 {
+        *self.clock.ahead_ms.lock()
     }
 
     /// Sets the wall clock's offset from the true time.

@@ -482,7 +482,8 @@ impl Run {
         self.restart_exited()?;
         if self.world.machines.iter().any(Machine::is_clock_ahead) {
             self.workload.queue.lock().clock_ahead_at = self.world.now();
-            self.workload.scheduled.lock().clock_ahead_at = Some(self.world.now());
+            let ahead_ms = self.world.machines.iter().map(Machine::clock_ahead_ms).max().unwrap_or(0);
+            self.workload.scheduled.lock().clocks_ahead.insert(ahead_ms, self.world.now());
         }
         self.world.step(self.restarts.iter().map(|(at, _)| *at).fold(latest, Duration::min));
         if self.workload.history.is_unmarked() {

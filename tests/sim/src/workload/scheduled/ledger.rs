@@ -62,8 +62,8 @@ pub struct ScheduleLedger {
     of_key: BTreeMap<u64, Vec<usize>>,
     /// By partition of the reminders, the highest offset below which a trim was requested.
     trimmed: BTreeMap<u32, u64>,
-    /// When a node's clock was last ahead.
-    pub clock_ahead_at: Option<Duration>,
+    /// By how many milliseconds a node's clock has been ahead, and when it last was. A record may be that early.
+    pub clocks_ahead: BTreeMap<i64, Duration>,
     /// The first broken rule.
     pub violation: Option<String>,
     /// What the final check waits for.
@@ -113,14 +113,15 @@ impl ScheduleLedger {
     pub(super) fn delivered(&mut self, reader: Reader, id: usize, offset: u64) {
         let now = os::elapsed();
         let entry = &self.entries[id];
-        let is_clock_right = self.clock_ahead_at.is_none_or(|at| at + CLOCK_MEMORY < entry.sent_at);
+        let recent_clocks = self.clocks_ahead.iter().filter(|(_, at)| entry.sent_at <= **at + CLOCK_MEMORY);
+        let ahead_ms = recent_clocks.map(|(ahead_ms, _)| *ahead_ms).max().unwrap_or(0);
         let early_ms = entry.due_ms.map_or(0, |due_ms| due_ms - os::unix_ms());
         let is_aborted = entry.outcome == Outcome::Aborted;
         let cancelled_at = self.later_writes(entry, offset).map(|later| later.ended_at).min();
 
         if is_aborted {
             self.report(id, &format!("is aborted, but the {reader:?} delivers it"));
-        } else if is_clock_right && early_ms > EARLY_MS_MAX {
+        } else if early_ms > ahead_ms + EARLY_MS_MAX {
             self.report(id, &format!("is delivered by the {reader:?} {early_ms} ms early"));
         } else if let Some(at) = cancelled_at.filter(|at| *at + CANCEL_TIME < now) {
             self.report(id, &format!("was replaced at {at:?}, but the {reader:?} delivers it at {now:?}"));
