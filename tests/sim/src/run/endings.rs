@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
+use busbar_broker::config::Millis;
 use busbar_storage::sim::Loss;
 
 use super::{CHECK_INTERVAL, HEAL_LIMIT, Options, Run, result_of};
@@ -94,6 +95,10 @@ impl Run {
             *machine = Machine::new(machine.machine_id, &ids, options.length.job_intervals(), disk, network);
             machine.buckets = bucket.access(machine.machine_id);
             load.iter().for_each(|load| load.configure(machine.config_mut()));
+            if options.load.has_scheduled {
+                // The run skips days so that the waiting records become due, and a node delays such a step.
+                machine.config_mut().clock.step_delay_ms = Millis::new(1_000);
+            }
             machine.start();
         }
         self.workload.update_nodes(&self.world.machines);
