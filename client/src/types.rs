@@ -24,7 +24,7 @@ pub use crate::{
         OffsetUpdate, PartitionClaim, QueueBuilder, Received, RemovedRecords, SettleError, Worker, WorkerBuilder,
     },
     keys::{
-        Condition, History, HistoryPage, HolderWatch, KeyEvent, KeyList, KeyPage, KeyRecord, KeyWatch, KeyWrite, Keys,
+        Condition, History, HistoryPage, HolderWatch, KeyCancel, KeyEvent, KeyList, KeyPage, KeyRecord, KeyWatch, KeyWrite, Keys,
         Lock, LockBuilder, LockError, LockHolder, Update, UpdateError, Version, WatchPosition,
     },
     patterns::{

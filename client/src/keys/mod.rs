@@ -37,7 +37,7 @@ pub use self::{
     history::{History, HistoryPage},
     lock::{HolderWatch, Lock, LockBuilder, LockError, LockHolder},
     prefix::{KeyEvent, KeyList, KeyPage, KeyWatch, WatchPosition},
-    put::KeyWrite,
+    put::{KeyCancel, KeyWrite},
     update::{Update, UpdateError},
     write::Idempotency,
 };

@@ -8,7 +8,7 @@ use busbar_proto::{Reason, Refusal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::{Condition, Keys, Version, retry::Retry};
+use super::{Condition, KeyRecord, Keys, Version, retry::Retry};
 use crate::{
     cluster::topic::TopicView,
     error::{ClientError, KeyError},
@@ -16,8 +16,11 @@ use crate::{
     schedule::ScheduleTime,
 };
 
-/// A write of one key, from [`Keys::put`], [`Keys::delete`], [`Keys::schedule`] or [`Keys::cancel`]. Awaiting it stores
-/// the record once, and returns the record's version. The errors are those of [`Keys::publish_if`].
+/// How often a cancel reads its key again because another writer has changed it.
+const CANCEL_ATTEMPTS_MAX: usize = 32;
+
+/// A write of one key, from [`Keys::put`], [`Keys::delete`] or [`Keys::schedule`]. Awaiting it stores the record once,
+/// and returns the record's version. The errors are those of [`Keys::publish_if`].
 #[derive(Clone, Debug)]
 #[must_use = "a write does nothing until it is awaited"]
 pub struct KeyWrite {
@@ -27,6 +30,12 @@ pub struct KeyWrite {
     condition: Option<Condition>,
     call: Call,
 }
+
+/// The cancel of a timer, from [`Keys::cancel`]. Awaiting it returns the tombstone's version, or `None` if the key was
+/// absent and nothing was stored. The errors are those of [`Keys::publish_if`].
+#[derive(Clone, Debug)]
+#[must_use = "a cancel does nothing until it is awaited"]
+pub struct KeyCancel(KeyWrite);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Call {
@@ -65,9 +74,10 @@ impl Keys {
         self.write_of(key.as_ref(), record, Call::Schedule)
     }
 
-    /// Cancels the key's timer with a tombstone. Refused where [`Self::schedule`] is.
-    pub fn cancel(&self, key: impl AsRef<[u8]>) -> KeyWrite {
-        KeyWrite { call: Call::Cancel, ..self.delete(key) }
+    /// Cancels the key's timer with a tombstone, and stores nothing if the key is absent. Refused where
+    /// [`Self::schedule`] is, and if the key's last record is not scheduled. It needs the right to read the topic, too.
+    pub fn cancel(&self, key: impl AsRef<[u8]>) -> KeyCancel {
+        KeyCancel(KeyWrite { call: Call::Cancel, ..self.delete(key) })
     }
 
     fn write_of(&self, key: &[u8], record: Record, call: Call) -> KeyWrite {
@@ -145,6 +155,63 @@ impl IntoFuture for KeyWrite {
             let record = self.checked_record().await?;
             keys.publish_if([record], condition).await
         })
+    }
+}
+
+impl KeyCancel {
+    /// Cancels only if the key has this version, as in [`KeyWrite::if_version`].
+    pub fn if_version(self, version: impl Into<Option<Version>>) -> Self {
+        Self(self.0.if_version(version))
+    }
+
+    /// For the gateway: checks the topic, and returns the tombstone without storing it.
+    #[doc(hidden)]
+    pub fn checked_record(self) -> BoxFuture<'static, Result<Record, KeyError>> {
+        self.0.checked_record()
+    }
+
+    /// For the gateway: refuses to cancel a key whose last record is not scheduled.
+    #[doc(hidden)]
+    pub fn refusal_for(last: &KeyRecord) -> Option<KeyError> {
+        let message = "the key's last record is not scheduled, so there is no timer to cancel; use `delete`";
+        let is_timer = last.deliver_at_ms().is_some();
+        (!is_timer).then(|| KeyError::Failed(Refusal::new(Reason::FailedPrecondition, message).into()))
+    }
+
+    /// The tombstone depends on the version that was read, so it never deletes a value that has replaced the timer.
+    async fn run(self) -> Result<Option<Version>, KeyError> {
+        let keys = self.0.keys.clone();
+        let key = self.0.key.clone();
+        let required = self.0.condition.as_ref().map(|condition| condition.version);
+        let tombstone = self.checked_record().await?;
+
+        for _ in 0..CANCEL_ATTEMPTS_MAX {
+            let last = keys.get(&key).await?;
+            let current = last.as_ref().map(KeyRecord::version);
+            if required.is_some_and(|required| required != current) {
+                return Err(KeyError::Mismatch { key, current });
+            }
+            let Some(last) = last else { return Ok(None) };
+            if let Some(refusal) = Self::refusal_for(&last) {
+                return Err(refusal);
+            }
+
+            let written = keys.publish_if([tombstone.clone()], [Condition::at(key.clone(), current)]).await;
+            if !matches!(written, Err(KeyError::Mismatch { .. })) {
+                return written.map(Some);
+            }
+        }
+        let message = "other writers keep changing the key, so nothing was stored";
+        Err(KeyError::Failed(Refusal::new(Reason::Overloaded, message).into()))
+    }
+}
+
+impl IntoFuture for KeyCancel {
+    type Output = Result<Option<Version>, KeyError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
     }
 }
 

@@ -99,6 +99,7 @@ async fn a_store_works(busbar: &Busbar) -> anyhow::Result<()> {
         ("key put config k v --ttl 1s", "use --expires-after"),
         ("key schedule accounts k v --deliver-after 1h", "has no timers"),
         ("key cancel accounts k", "has no timers"),
+        ("key cancel config ..", "no timer to cancel"),
     ] {
         let refused = run(busbar, line).await?;
         assert_ne!(refused.code, Some(0), "{line}");

@@ -60,7 +60,8 @@ enum Command {
     Schedule(write::ScheduleArgs),
     /// Cancel a key's timer, or exit with 4 if the condition fails
     ///
-    /// The topic must be a store.
+    /// The topic must be a store. A key whose last record is not scheduled is refused, and for an absent key nothing is
+    /// written. Groups receive the cancel as a tombstone, so a handler of `sub --exec` should test BUSBAR_TOMBSTONE.
     Cancel(write::DeleteArgs),
     /// Print who holds a lock, or exit with 3 if it is free
     ///

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{KeyWrite, Keys, Record, ScheduleTime, Version};
+use busbar_client::{KeyError, KeyWrite, Keys, Record, ScheduleTime, Version};
 use busbar_proto::{TopicName, limits::LARGE_BATCH_BYTES_MAX};
 use busbar_views::{keys::lifetime, time};
 
@@ -23,6 +23,9 @@ use crate::{
     server::ServerArgs,
     units,
 };
+
+const IF_UNKNOWN: &str = "the key may have been written; `busbar key get` shows its state";
+const IF_NOT_STORED: &str = "the key is unchanged";
 
 /// The key that is written, and the condition.
 #[derive(clap::Args)]
@@ -157,7 +160,18 @@ pub(super) async fn schedule(args: &ScheduleArgs) -> anyhow::Result<ExitCode> {
 }
 
 pub(super) async fn cancel(args: &DeleteArgs) -> anyhow::Result<ExitCode> {
-    write(&args.target, &args.common, Leaves::Nothing, |keys, key| keys.cancel(key)).await
+    output::report_data_loss();
+    let keys = args.common.server.connect().await?.keys(args.target.topic.as_str());
+    let mut call = keys.cancel(args.target.key.as_bytes());
+    if let Some(version) = args.target.if_version {
+        call = call.if_version(version);
+    }
+
+    let Some(written) = call.await.transpose() else {
+        output::diagnose("notice: the key is absent, so there is no timer to cancel");
+        return WriteSummary::default().report(Ok(()), args.common.output.format, IF_UNKNOWN, IF_NOT_STORED);
+    };
+    report(written, &args.common, Leaves::Nothing)
 }
 
 /// What a key has after a write. Only a value has a version to print.
@@ -180,8 +194,11 @@ async fn write(
         write = write.if_version(version);
     }
 
+    report(write.await, common, leaves)
+}
+
+fn report(written: Result<Version, KeyError>, common: &CommonArgs, leaves: Leaves) -> anyhow::Result<ExitCode> {
     let mut summary = WriteSummary::of_one_record();
-    let written = summary.note(write.await, leaves == Leaves::Nothing);
-    let if_unknown = "the key may have been written; `busbar key get` shows its state";
-    summary.report(written, common.output.format, if_unknown, "the key is unchanged")
+    let written = summary.note(written, leaves == Leaves::Nothing);
+    summary.report(written, common.output.format, IF_UNKNOWN, IF_NOT_STORED)
 }

@@ -25,7 +25,8 @@ const RECORD_OVERHEAD_BYTES: usize = 7;
 #[derive(Default, Serialize)]
 pub(crate) struct Summary {
     records: usize,
-    /// `stored`, `mismatch` with exit code 4, or with exit code 1 `not_stored` or `unknown`.
+    /// `stored`, `mismatch` with exit code 4, or with exit code 1 `not_stored` or `unknown`. The cancel
+    /// of an absent key gives `not_stored` with exit code 0.
     outcome: Outcome,
     /// The new version of the last record's key. Null unless that record is stored and is no tombstone.
     version: Option<String>,

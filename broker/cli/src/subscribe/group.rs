@@ -65,7 +65,8 @@ pub(super) struct GroupArgs {
     #[arg(long, value_name = "TOPIC", requires = "group")]
     dead_letter: Option<TopicName>,
     /// Run this shell command for each record instead of printing it, with the value on stdin and the rest in BUSBAR_*
-    /// variables. Exit code 0 acknowledges the record; by default, any other causes a redelivery
+    /// variables; a tombstone, such as a timer's cancel, has BUSBAR_TOMBSTONE=true. Exit code 0 acknowledges the
+    /// record; by default, any other causes a redelivery
     #[arg(long, value_name = "COMMAND", requires = "group", conflicts_with_all = ["raw", "template", "proto", "decode"])]
     pub(super) exec: Option<String>,
     /// Exit codes with which the command says that a dependency is down: the record waits, and uses up no delivery

@@ -271,8 +271,17 @@ async fn a_timer_is_scheduled_and_cancelled_only_in_a_store() {
     let second = api.send("POST", &schedule, &[due], body).await.tag();
     let cancel = format!("{STORE}/keys/k/cancel");
     assert_eq!(api.send("POST", &cancel, &[("if-match", &first)], "").await.status, 412);
-    assert_eq!(api.send("POST", &cancel, &[("if-match", &second)], "").await.status, 204);
+    let once = [("if-match", second.as_str()), ("idempotency-key", "c-1")];
+    assert_eq!(api.send("POST", &cancel, &once, "").await.status, 204);
     assert_eq!(keys.version("k").await.unwrap(), None);
+
+    assert_eq!(api.send("POST", &cancel, &[], "").await.status, 204);
+    let paid = keys.put("k", "paid").await.unwrap();
+    assert_eq!(paid.offset(), 3, "the cancel of an absent key stores nothing");
+    assert_eq!(api.send("POST", &cancel, &[], "").await.status, 409);
+    assert_eq!(api.send("POST", &cancel, &[("idempotency-key", "c-2")], "").await.status, 409);
+    assert_eq!(api.send("POST", &cancel, &once, "").await.status, 204, "a repetition gets the first result");
+    assert_eq!(keys.version("k").await.unwrap(), Some(paid));
 
     for (call, headers, body) in [("schedule", &[due][..], body), ("cancel", &[], "")] {
         let refused = api.send("POST", &format!("/v1/topics/t/keys/k/{call}"), headers, body).await;

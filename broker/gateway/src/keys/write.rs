@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use busbar_client::{
-    Condition, KeyError, Keys, Reason, Record, ScheduleTime, Version,
+    Condition, KeyCancel, KeyError, KeyRecord, Keys, Reason, Record, ScheduleTime, Version,
     internal::{self, Idempotency},
 };
 use busbar_views::{keys::mismatch_text, record::NewRecord};
@@ -38,6 +38,8 @@ use crate::{
 const ATTEMPTS_MAX: usize = 32;
 /// Stands for a version that is not known yet. The broker's mismatch then tells the real one.
 const PLACEHOLDER: Version = Version::new(0, 0);
+/// No key has this version, so a publish that requires it succeeds only as the repetition of an earlier one.
+const UNREACHABLE: Version = Version::new(1 << 62, 0);
 
 /// Makes the record of a request from its headers and body.
 type Parse = fn(&HeaderMap, Bytes) -> Result<Record, Problem>;
@@ -195,13 +197,14 @@ pub(super) async fn schedule(
 
 /// Cancel a key's timer, with a tombstone
 ///
-/// The status is 409 unless the topic is compacted and has a key index.
+/// The status is 409 unless the topic is compacted and has a key index, or if the key's last record is not scheduled.
+/// It needs the right to read the topic, too.
 #[utoipa::path(
     post,
     path = "/v1/topics/{topic}/keys/{key}/cancel",
     tag = "keys",
     params(KeySegments, KeyEncoding, PreconditionHeaders, IdempotencyHeader),
-    responses((status = NO_CONTENT, description = "The tombstone is stored."))
+    responses((status = NO_CONTENT, description = "The tombstone is stored, or the key was absent already."))
 )]
 pub(super) async fn cancel(
     caller: Caller,
@@ -256,13 +259,22 @@ async fn write(
     }
 
     let is_tombstone = input.records.iter().any(|record| record.tombstone);
-    let version =
-        Write { keys, key, records: &input.records, preconditions: &preconditions, idempotency_key }.run().await?;
+    let write = Write { keys, key, records: &input.records, preconditions: &preconditions, idempotency_key };
+    if matches!(call, Call::Cancel) {
+        write.cancel_timer().await?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+
+    let version = write.run().await?;
     if is_tombstone {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let status = if preconditions.requires_absence() { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, entity_tag(version), Json(KeyVersion { version: version.to_string() })).into_response())
+}
+
+fn contention() -> Problem {
+    Problem::new(Reason::Overloaded, "other writers keep changing the key, so nothing was stored")
 }
 
 struct Write<'a> {
@@ -292,7 +304,35 @@ impl Write<'_> {
                 Err(current) => expected = current,
             }
         }
-        Err(Problem::new(Reason::Overloaded, "other writers keep changing the key, so nothing was stored"))
+        Err(contention())
+    }
+
+    /// Publishes the tombstone only over a timer, and nothing if the key is absent.
+    async fn cancel_timer(self) -> Result<(), Problem> {
+        for _ in 0..ATTEMPTS_MAX {
+            let last = self.keys.get(&self.key).await?;
+            let current = last.as_ref().map(KeyRecord::version);
+            if !self.preconditions.hold_for(current) {
+                return self.refuse_unless_repeated(self.mismatch(current)).await;
+            }
+            let Some(last) = last else { return Ok(()) };
+            if let Some(refusal) = KeyCancel::refusal_for(&last) {
+                return self.refuse_unless_repeated(refusal.into()).await;
+            }
+            if self.publish(Some(Condition::at(self.key.clone(), current))).await?.is_ok() {
+                return Ok(());
+            }
+        }
+        Err(contention())
+    }
+
+    /// A repetition gets the first result, whatever has become of the key since.
+    async fn refuse_unless_repeated(&self, problem: Problem) -> Result<(), Problem> {
+        if self.idempotency_key.is_none() {
+            return Err(problem);
+        }
+        let published = self.publish(Some(Condition::at(self.key.clone(), UNREACHABLE))).await?;
+        if published.is_ok() { Ok(()) } else { Err(problem) }
     }
 
     /// A state of the key to try without reading its version. A request with an idempotency key must not start with a

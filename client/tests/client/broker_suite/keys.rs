@@ -149,7 +149,7 @@ async fn store(client: &Client, name: &str, partitions: u32) -> anyhow::Result<K
 }
 
 /// The text of an error with this reason.
-fn refusal(result: Result<Version, KeyError>, reason: Reason) -> anyhow::Result<String> {
+fn refusal<T: std::fmt::Debug>(result: Result<T, KeyError>, reason: Reason) -> anyhow::Result<String> {
     match result {
         Err(error) if error.reason() == Some(reason) => Ok(error.to_string()),
         other => anyhow::bail!("not {reason:?}: {other:?}"),
@@ -182,7 +182,7 @@ pub(super) async fn only_a_store_has_timers(client: &Client, name: &str) -> anyh
     client.admin().create_topic(&plain, options(1)).await?;
     let uncompacted = indexed(client, &format!("{name}-uncompacted"), options(1)).await?;
     for keys in [&client.keys(plain), &uncompacted] {
-        for result in [keys.schedule("k", "v", HOUR).await, keys.cancel("k").await] {
+        for result in [keys.schedule("k", "v", HOUR).await.map(Some), keys.cancel("k").await] {
             ensure!(refusal(result, Reason::FailedPrecondition)?.contains("has no timers"));
         }
     }
@@ -191,8 +191,15 @@ pub(super) async fn only_a_store_has_timers(client: &Client, name: &str) -> anyh
     let keys = store(client, name, 1).await?;
     let scheduled = keys.schedule("k", "v", HOUR).await?;
     ensure!(keys.get("k").await?.is_some_and(|timer| timer.deliver_at_ms().is_some()));
-    keys.cancel("k").if_version(scheduled).await?;
+    let tombstone = keys.cancel("k").if_version(scheduled).await?.context("no tombstone is stored")?;
     ensure!(keys.get("k").await?.is_none());
+
+    ensure!(keys.cancel("k").await?.is_none());
+    let paid = keys.put("k", "paid").await?;
+    ensure!(paid.offset() == tombstone.offset() + 1, "the cancel of an absent key has stored a record");
+    ensure!(refusal(keys.cancel("k").await, Reason::FailedPrecondition)?.contains("no timer to cancel"));
+    refusal(keys.cancel("k").if_version(scheduled).await, Reason::ConditionFailed)?;
+    ensure!(keys.version("k").await? == Some(paid));
     Ok(())
 }
 

@@ -140,7 +140,7 @@ async fn a_timer_is_replaced_or_cancelled() -> anyhow::Result<()> {
     }
 
     timers.schedule("order-7", "remind", HOUR).await?; // sets or replaces
-    timers.cancel("order-8").await?;
+    timers.cancel("order-8").await?; // refused if the key is no timer
 
     let mut fired = Vec::new();
     while let Ok(next) = tokio::time::timeout(2 * HOUR, consumer.next()).await {
@@ -178,7 +178,7 @@ async fn a_recurring_job_runs_until_it_is_cancelled() -> anyhow::Result<()> {
 
     let cancel = async {
         sleep(HOUR * 5 / 2).await;
-        let cancelled = timers.cancel("report").await.expect("a tombstone");
+        let cancelled = timers.cancel("report").await.expect("the cancel succeeds").expect("a tombstone");
         assert_eq!(cancelled.offset(), 4, "each of three runs has published the next");
         sleep(2 * HOUR).await;
     };
