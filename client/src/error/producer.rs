@@ -80,7 +80,10 @@ pub enum SendError {
     },
     /// The record [makes its key expire](crate::Record::key_expires_after), and the topic lacks the key index or
     /// compaction.
-    #[error("a key can't expire in topic {topic:?}, because that needs a key index and compaction")]
+    #[error(
+        "a key can't expire in topic {topic:?}, because that needs a key index and compaction; `busbar topic create \
+         --store` gives both, and `busbar topic config TOPIC --set cleanup.policy=compact` compacts an indexed topic"
+    )]
     NoKeyExpiry {
         /// The topic.
         topic: String,

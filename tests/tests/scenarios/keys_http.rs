@@ -95,7 +95,18 @@ async fn a_store_works(busbar: &Busbar) -> anyhow::Result<()> {
     stdout(busbar, "key cancel config eu/rate").await?;
     assert_eq!(run(busbar, "key holder config eu/rate").await?.code, Some(3));
 
+    stdout(busbar, "key set config eu/seat paid").await?;
+    for (line, hint) in [
+        ("key cancel config eu/rate", "the key is absent"),
+        ("key list config eu/*", "no wildcards"),
+        ("pub config --key t --ttl 2s v", "--key-expires-after"),
+    ] {
+        let output = run(busbar, line).await?.success()?;
+        ensure!(output.stderr.contains(hint), "{line}: {}", output.stderr);
+    }
+
     for (line, cause) in [
+        ("key put accounts k v --expires-after 1h", "cleanup.policy=compact"),
         ("key put config k v --ttl 1s", "use --expires-after"),
         ("key schedule accounts k v --deliver-after 1h", "has no timers"),
         ("key cancel accounts k", "has no timers"),

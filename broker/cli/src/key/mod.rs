@@ -37,6 +37,7 @@ enum Command {
     /// and so do the fields `{version}` and `{expires}` of `--format`.
     Get(read::KeyArgs),
     /// Set a key's value and print its new version, or exit with 4 if the condition fails
+    #[command(alias = "set")]
     Put(write::PutArgs),
     /// Delete a key with a tombstone, or exit with 4 if the condition fails
     Delete(write::DeleteArgs),

@@ -4,12 +4,15 @@ use std::{ffi::OsString, io, os::unix::ffi::OsStrExt as _, process::ExitCode};
 
 use anyhow::anyhow;
 use busbar_client::{KeyError, KeyEvent};
-use busbar_proto::TopicName;
+use busbar_proto::{Reason, TopicName};
 use busbar_views::keys::too_large_text;
 use serde::Serialize;
 
 use super::read::{Printer, ReadArgs, wanted};
-use crate::output::{self, Format};
+use crate::{
+    output::{self, Format},
+    publish,
+};
 
 /// Each page reads the whole topic, and deleted keys can leave a small one empty.
 const PAGE_KEYS_MIN: usize = 10_000;
@@ -69,6 +72,9 @@ pub(super) async fn list(args: &PrefixArgs) -> anyhow::Result<ExitCode> {
     }
 
     printer.check_complete()?;
+    if printer.printed == 0 && args.prefix().contains(&b'*') {
+        output::diagnose("notice: no key starts with this prefix; a prefix has no wildcards, so leave the * out");
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -76,7 +82,8 @@ pub(super) async fn watch(WatchArgs { common: args, exact }: &WatchArgs) -> anyh
     let mut printer = Printer::new(&args.reading)?;
     let put = args.reading.printing.or_template("put\t{key}\t{value}")?;
     let delete = args.reading.printing.or_template("delete\t{key}")?;
-    let keys = args.reading.server.connect().await?.keys(args.topic.as_str());
+    let client = args.reading.server.connect().await?;
+    let keys = client.keys(args.topic.as_str());
     let mut watch = if *exact { keys.watch_key(args.prefix()) } else { keys.watch(args.prefix()) };
 
     while printer.printed < wanted(args.count) {
@@ -86,6 +93,10 @@ pub(super) async fn watch(WatchArgs { common: args, exact }: &WatchArgs) -> anyh
             Ok(KeyEvent::CaughtUp) => print_mark(&args.reading, "ready")?,
             Ok(KeyEvent::Reset) => print_mark(&args.reading, "reset")?,
             Err(KeyError::TooLarge { limit, .. }) => return Err(anyhow!(too_large_text(limit))),
+            Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
+                let cause = publish::why_gone(&client.admin(), args.topic.as_str()).await;
+                return Err(cause.unwrap_or_else(|| error.into()));
+            }
             Err(error) => return Err(error.into()),
         }
     }

@@ -5,10 +5,19 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use busbar_client::{Producer, internal};
 use busbar_proto::time::exact_time_text;
 
 use super::Args;
 use crate::output::diagnose;
+
+/// Warns if `--ttl` is given for a store, where other systems' users expect it to delete the key.
+pub(super) fn check_ttl(args: &Args, producer: &Producer) {
+    let is_store = producer.is_compacted() && internal::has_key_index(producer);
+    if is_store && args.ttl.is_some() && args.template().key_expires_at.is_none() {
+        diagnose("warning: --ttl only ends a record's deliveries, so its key does not expire; use --key-expires-after");
+    }
+}
 
 /// Prints a warning for each likely mistake in the arguments.
 pub(super) fn check_arguments(args: &Args) {

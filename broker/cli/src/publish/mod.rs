@@ -74,6 +74,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     }
     let spreader = Spreader::new(&client, &producer, args.tombstone);
     mistakes::check_arguments(&args);
+    mistakes::check_ttl(&args, &producer);
     let mut signals = ShutdownSignals::listen()?;
 
     // Reading starts only now, so that a failed start takes nothing from a pipe.
@@ -101,8 +102,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
     let is_topic_gone = tally.borrow().is_topic_deleted;
     let code = finish(tally.into_inner(), sent, started, &input.name, args.output.format)?;
-    if is_topic_gone {
-        explain_gone(&client.admin(), args.topic.as_str()).await;
+    if is_topic_gone && let Some(cause) = why_gone(&client.admin(), args.topic.as_str()).await {
+        output::diagnose(format_args!("note: {cause}"));
     }
     if code == ExitCode::SUCCESS {
         positions.finish(written)?;
@@ -110,16 +111,14 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// Prints what has become of a topic, such as its new name. A producer knows only that the topic is gone.
-async fn explain_gone(admin: &busbar_client::Admin, topic: &str) {
+/// What has become of a topic, such as its new name. A producer or a consumer knows only that the topic is gone.
+pub(crate) async fn why_gone(admin: &busbar_client::Admin, topic: &str) -> Option<anyhow::Error> {
     /// The run has failed already, and a note is not worth a longer wait.
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
-    if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, admin.describe_topic(topic)).await
-        && error.reason() == Some(busbar_proto::Reason::UnknownTopic)
-    {
-        output::diagnose(format_args!("note: {error}"));
-    }
+    let error = tokio::time::timeout(TIMEOUT, admin.describe_topic(topic)).await.ok()?.err()?;
+    let is_gone = error.reason() == Some(busbar_proto::Reason::UnknownTopic);
+    is_gone.then(|| anyhow::Error::from(error))
 }
 
 /// Prints the summary, and how to resume if lines were not published. `sent` has the reason if the run stopped early.

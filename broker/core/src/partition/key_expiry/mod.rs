@@ -73,7 +73,10 @@ impl Support {
         }
         match self {
             Self::Enabled => Ok(()),
-            Self::NoStore => refuse("keys expire only in a topic with a key index and compaction"),
+            Self::NoStore => refuse(
+                "keys expire only in a topic with a key index and compaction; `busbar topic config TOPIC --set \
+                 cleanup.policy=compact` adds compaction, which removes the keys' histories",
+            ),
             Self::BelowLevel(level) => refuse(&format!(
                 "keys expire only from feature level 15, and the cluster is at level {level}: finish its upgrade"
             )),
