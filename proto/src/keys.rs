@@ -8,6 +8,9 @@ use std::{fmt, str::FromStr};
 
 use crate::{Reason, Refusal, ids::PartitionId, v1};
 
+/// The topic that `busbar lock` uses by default, and creates if it is missing.
+pub const LOCKS_TOPIC: &str = "busbar-locks";
+
 /// The version of a key in a topic with a key index: the offset of the key's last record. The incarnation identifies
 /// one numbering of the topic's offsets, so a version from a deleted, restored or recovered topic never matches.
 ///

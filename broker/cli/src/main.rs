@@ -144,8 +144,9 @@ enum Command {
     /// gone. Only a daemon may stay, and only if no signal has stopped the command.
     ///
     /// If the renewals stop, as in an outage or after SIGSTOP, the command gets SIGTERM, and SIGKILL a tenth of the lease
-    /// later, before anybody can take over. If the lock is deleted or `busbar lock` dies, it gets SIGKILL at once. The
-    /// exit code is 1 unless the whole command ran under the lock.
+    /// later, before anybody can take over. If `busbar lock` dies, it gets SIGKILL at once. If the lock is deleted, it
+    /// gets SIGKILL only at the next renewal, so another holder may have started by then. The exit code is 1 unless the
+    /// whole command ran under the lock.
     ///
     /// The command runs in a session of its own, so it can't open /dev/tty. Outside Linux, only its process
     /// group is stopped.

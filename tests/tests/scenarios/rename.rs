@@ -85,6 +85,16 @@ async fn patterns_read_on_and_the_guard_names_the_other_groups() -> anyhow::Resu
     }
     let has_letters = || async { (topic::stored(&client, "shop.b.dlq").await? == 2).then_some(()).context("too few") };
     eventually(LIMIT, "both dead letters are with the renamed topic", has_letters).await?;
+
+    busbar.text(&["topic", "create", "busbar-locks", "--replicas", "1", "--store"]).await?;
+    busbar.text(&["key", "put", "busbar-locks", "k", "v"]).await?;
+    let mut watch = busbar.start(&["key", "watch", "busbar-locks", "--format", "{key}"])?;
+    watch.wait_for_stderr("ready").await?;
+    let refused = busbar.run(&["topic", "rename", "busbar-locks", "moved"]).await?;
+    ensure!(refused.stderr.contains("holders lose their locks"), "the rename needs no consent: {refused:?}");
+    busbar.text(&["topic", "rename", "busbar-locks", "moved", "--allow-data-loss"]).await?;
+    let ended = watch.wait().await?;
+    ensure!(ended.stderr.contains("renamed to 'moved'"), "the new name is missing: {ended:?}");
     cluster.finish().await
 }
 

@@ -19,13 +19,12 @@ use std::{ffi::OsString, pin::pin, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, anyhow};
 use busbar_client::{Cleanup, Lock, LockBuilder, LockError, TopicOptions, internal};
-use busbar_proto::{Reason, TopicName};
+use busbar_proto::{Reason, TopicName, keys::LOCKS_TOPIC};
 use tokio::time::{Instant, timeout};
 
 use self::{guarded::Guarded, messages::Ending, relay::Relay};
 use crate::{key::EXIT_MISMATCH, output, server::ServerArgs, units};
 
-const DEFAULT_TOPIC: &str = "busbar-locks";
 const TOKEN_VARIABLE: &str = "BUSBAR_LOCK_TOKEN";
 /// How long the command waits for the lock before it says so.
 const QUIET_WAIT: Duration = Duration::from_secs(1);
@@ -133,10 +132,10 @@ async fn acquire(args: &Args) -> anyhow::Result<Option<Lock>> {
     let client = args.server.connect().await?;
     if args.topic.is_none() {
         let options = TopicOptions { cleanup: Cleanup::Compact, key_index: true, ..TopicOptions::default() };
-        client.ensure_topic(DEFAULT_TOPIC, options).await?;
+        client.ensure_topic(LOCKS_TOPIC, options).await?;
     }
 
-    let topic = args.topic.as_ref().map_or(DEFAULT_TOPIC, TopicName::as_str);
+    let topic = args.topic.as_ref().map_or(LOCKS_TOPIC, TopicName::as_str);
     let lock =
         client.keys(topic).lock(&args.name).lease(args.lease).value(args.value.clone().unwrap_or_else(default_value));
     if args.no_wait {

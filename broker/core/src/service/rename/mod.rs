@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use busbar_machine::catalog::{Access, Catalog, Command, NameChange, Outcome, Rename};
 use busbar_macros::boxed;
-use busbar_proto::{Reason, Refusal, ops};
+use busbar_proto::{Reason, Refusal, keys::LOCKS_TOPIC, ops};
 
 use super::{
     RequestContext,
@@ -51,6 +51,7 @@ impl RenameHandler {
         let mut response = ops::RenameTopicResponse::default();
         response.topics = changes.iter().map(renamed_topic).collect();
         response.effects = self.node.catalog.read(|catalog| settings::effects(catalog, &changes));
+        response.effects.extend(changes.iter().filter_map(effect_on_locks));
 
         let may_lose_rights = self.authorizer.is_enforcing()
             && self.node.catalog.read(|catalog| settings::may_close_to_readers(catalog, &changes));
@@ -92,6 +93,18 @@ fn refuse_losses(name: &str, effects: &[ops::RenameEffect]) -> Result<(), Refusa
         losses.push(Loss::certain(&format!("a dry run lists {} more", guarded.len() - EFFECTS_NAMED_MAX)));
     }
     loss::refuse(&format!("topic {name}"), &losses)
+}
+
+/// `busbar lock` creates its topic again under the old name, and finds every lock free there.
+fn effect_on_locks(change: &NameChange) -> Option<ops::RenameEffect> {
+    if change.from.as_str() != LOCKS_TOPIC {
+        return None;
+    }
+
+    let text = "holders lose their locks, and the next `busbar lock` can start its command before theirs have stopped";
+    let mut found = effect("topic", LOCKS_TOPIC, text.to_owned());
+    found.needs_consent = true;
+    Some(found)
 }
 
 fn renamed_topic(change: &NameChange) -> ops::RenamedTopic {
