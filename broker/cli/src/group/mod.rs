@@ -53,8 +53,8 @@ enum Command {
     Describe(DescribeArgs),
     /// List the records that wait for their delivery time in a group or a queue, the next one first
     ///
-    /// Retries are left out, and so are timers that were replaced or cancelled. The command needs the right to read
-    /// the topics.
+    /// Records that are due count as lag and are left out, as are retries and timers that were replaced or cancelled.
+    /// The command needs the right to read the topics.
     Scheduled(scheduled::Args),
     /// Change a queue's settings and show them, or change a group's filter; neither need exist yet
     Set(Box<settings::Args>),

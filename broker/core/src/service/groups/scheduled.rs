@@ -74,7 +74,7 @@ impl ScheduledHandler {
         Self { router: ShardRouter::new(node.clone()), node, authorizer }
     }
 
-    /// One page of the records that wait for their first delivery. Cancel safe.
+    /// One page of the records that wait for their delivery time. Cancel safe.
     #[boxed]
     pub async fn list(
         &self,
@@ -91,7 +91,10 @@ impl ScheduledHandler {
             limit @ 1..=DUE_RECORDS_MAX => limit,
             limit => return Err(invalid(format!("the limit is {limit}: it must be at most {DUE_RECORDS_MAX}"))),
         };
-        let from = Cursor::parse(&request.after)?;
+        // A record that is due is lag. Outside a commit's delayed ranges it can't be told from a retry, so a list with
+        // such records would depend on how far the members have read.
+        let first_delayed = Cursor::first_at(self.node.clock.unix_ms().saturating_add(1));
+        let from = Cursor::parse(&request.after)?.max(first_delayed);
 
         // Keys and delivery times are parts of the records.
         let sources = self.sources(request)?;
@@ -214,10 +217,14 @@ async fn keys_of(node: &LocalNode, sources: &[Source], found: &[(Cursor, usize)]
 }
 
 impl Cursor {
+    fn first_at(due_ms: i64) -> Self {
+        Self { due_ms, topic: String::new(), partition: 0, offset: 0 }
+    }
+
     /// The empty text stands for the start of the list.
     fn parse(text: &str) -> Result<Self, Refusal> {
         if text.is_empty() {
-            return Ok(Self { due_ms: i64::MIN, topic: String::new(), partition: 0, offset: 0 });
+            return Ok(Self::first_at(i64::MIN));
         }
 
         let mut fields = text.splitn(4, '.');
