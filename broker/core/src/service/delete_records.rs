@@ -60,7 +60,14 @@ pub async fn delete_records(
     }
 
     let before = offset.map_or(Before::End, Before::Offset);
-    audited_trim(broker, context, topic, &replica, before).await?;
+    let trimmed = audited_trim(broker, context, topic, &replica, before).await?;
+    if replica.config().key_index && trimmed.log_start > trimmed.previous_start {
+        tracing::warn!(
+            topic,
+            partition = %replica.partition(),
+            "deleted from a topic with a key index: keys become absent or lose the start of their history"
+        );
+    }
     Ok(replica.bounds().0)
 }
 
