@@ -24,8 +24,8 @@ pub use crate::{
         OffsetUpdate, PartitionClaim, QueueBuilder, Received, RemovedRecords, SettleError, Worker, WorkerBuilder,
     },
     keys::{
-        Condition, History, HistoryPage, HolderWatch, KeyCancel, KeyEvent, KeyList, KeyPage, KeyRecord, KeyWatch, KeyWrite, Keys,
-        Lock, LockBuilder, LockError, LockHolder, Update, UpdateError, Version, WatchPosition,
+        Condition, History, HistoryPage, HolderWatch, KeyCancel, KeyEvent, KeyList, KeyPage, KeyRecord, KeyWatch,
+        KeyWrite, Keys, Lock, LockBuilder, LockError, LockHolder, Update, UpdateError, Version, WatchPosition,
     },
     patterns::{
         DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,
