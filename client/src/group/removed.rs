@@ -24,7 +24,7 @@ pub struct RemovedRecords {
     /// The offsets among which the records were. The log now starts at their end.
     pub offsets: Range<u64>,
     /// How many of these offsets the group had not finished. It includes records that a filter would have dropped, and
-    /// is an upper bound where delayed records were removed.
+    /// may be an upper bound where delayed records were removed. A second notice may add the rest of those.
     pub records: u64,
 }
 

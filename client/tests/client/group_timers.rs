@@ -155,6 +155,19 @@ async fn records_that_the_filter_drops_hold_no_offset_back_until_their_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_trim_into_a_range_counts_only_the_records_that_it_removes() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let record = |number: u32| if (3..40).contains(&number) { Record::new("now") } else { delayed(number, HOUR) };
+    publish(&client, (0..60).map(record)).await;
+    let mut consumer = joined(member(&client).window_records(WINDOW)).await;
+    assert_eq!(work_for(&mut consumer, 10 * SECOND).await.len(), 37);
+
+    cluster.edit(0, |partition| partition.log.start = 30);
+    assert_eq!(work_for(&mut consumer, HOUR).await, names(40..60));
+    assert_eq!(consumer.stats().skipped, 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_timer_holds_no_offset_back_and_is_not_counted() {
     for window in [WINDOW, 100] {
         let (cluster, client) = with_timers().await;

@@ -86,6 +86,11 @@ impl PageSummary {
     pub fn has_more(&self) -> bool {
         self.has_more
     }
+
+    /// Whether the page corrects the count of the records that wait.
+    pub fn is_counted(&self) -> bool {
+        self.waiting.is_some()
+    }
 }
 
 impl DelayedRanges {

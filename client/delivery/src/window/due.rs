@@ -6,7 +6,7 @@
 use busbar_proto::Offset;
 
 use super::{Clock, NewRecord, Window};
-use crate::delayed_ranges::{DueKey, DueQuery, NEVER, PageSummary};
+use crate::delayed_ranges::{DelayedRange, DueKey, DueQuery, NEVER, PageSummary};
 
 impl<R> Window<R> {
     /// When the first spilled record may be due. `None` if there is none, or if no query can be made yet.
@@ -20,6 +20,11 @@ impl<R> Window<R> {
     /// See [`DelayedRanges::needs_merge`](crate::delayed_ranges::DelayedRanges::needs_merge).
     pub fn ranges_need_merge(&self) -> bool {
         self.ranges.needs_merge()
+    }
+
+    /// The ranges in which the spilled records wait.
+    pub fn spilled(&self) -> &[DelayedRange] {
+        self.ranges.as_slice()
     }
 
     /// The query for the spilled records that are due now.

@@ -15,7 +15,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use busbar_delivery::{
     delayed_ranges::{DueKey, DueQuery, PageSummary},
-    window::{Clock, Window},
+    window::{Clock, Truncated, Window},
 };
 use busbar_proto::{
     Offset, Reason, Refusal,
@@ -31,7 +31,7 @@ use tokio::{
 };
 use tonic::metadata::MetadataValue;
 
-use super::{AssignedPartition, reader::BufferedRecord};
+use super::{AssignedPartition, loss::UncountedLoss, reader::BufferedRecord};
 use crate::{
     cluster::{Cluster, channel::Channel, rpc::Rpc},
     consumer::{Core, selection::Selection},
@@ -89,6 +89,9 @@ pub(super) struct DuePages {
     lacks_index: bool,
     /// The last page was a preview that has passed unwanted records.
     has_passed_records: bool,
+    loss: Option<UncountedLoss>,
+    /// Removed records that were counted late, until the reader takes them.
+    pub(super) removed: Vec<Truncated>,
     /// The requests that have failed in a row.
     failures: u32,
     /// The failed requests for due records, until the reader takes the count.
@@ -110,6 +113,8 @@ impl DuePages {
             read_up_to: window.next_offset(),
             lacks_index: false,
             has_passed_records: false,
+            loss: None,
+            removed: Vec::new(),
             failures: 0,
             deferred: 0,
         }
@@ -163,6 +168,9 @@ impl DuePages {
         if is_refresh {
             self.refreshes_left = self.refreshes_left.saturating_sub(1);
             self.refreshed_at = Some(clock.now);
+            if let Some(loss) = &mut self.loss {
+                loss.is_asked = true;
+            }
         }
         self.paused_until = Some(clock.now + QUERY_INTERVAL);
         self.send(owned, core, query, is_refresh);
@@ -247,6 +255,7 @@ impl DuePages {
                 if !std::mem::replace(&mut self.lacks_index, true) {
                     window.use_index(false);
                 }
+                self.finish_loss(false);
                 self.paused_until = Some(clock.now + PROBE_INTERVAL);
             }
             Err(error) => self.note_failure(owned, &error, clock),
@@ -259,6 +268,9 @@ impl DuePages {
         self.failures = self.failures.saturating_add(1);
         self.refreshes_left = self.refreshes_left.max(1);
         self.deferred += u64::from(self.is_due);
+        if let Some(loss) = &mut self.loss {
+            loss.is_asked = false;
+        }
 
         if self.is_failing() && self.failures.is_power_of_two() {
             let partition = owned.claim.partition;
@@ -273,7 +285,37 @@ impl DuePages {
         Some((page.summary.clone(), row))
     }
 
-    pub(super) fn plan_refresh(&mut self) {
+    /// Truncates the window. Of the spilled records it returns those that are known to be gone; see `loss`.
+    pub(super) fn truncate(
+        &mut self,
+        window: &mut Window<BufferedRecord>,
+        log_start: Offset,
+        clock: &Clock,
+    ) -> Option<Truncated> {
+        let first = window.spilled().first().map(|range| range.start);
+        let Some(first) = first.filter(|first| *first < log_start && !self.lacks_index) else {
+            return window.truncate(log_start, clock);
+        };
+
+        let before = spilled_count(window);
+        let assumed: u64 = window.spilled().iter().map(|range| range.waiting_within(Offset::ZERO, log_start)).sum();
+        let truncated = window.truncate(log_start, clock);
+        let mut truncated = truncated.unwrap_or(Truncated { offsets: first..log_start, records: 0 });
+        let certain = before.saturating_sub(spilled_count(window));
+        truncated.records = truncated.records.saturating_sub(assumed) + certain.max(1);
+
+        let records_max = before.min(log_start.distance_from(first)).saturating_sub(certain);
+        self.loss = Some(UncountedLoss::new(self.loss.take(), first..log_start, records_max, u64::from(certain == 0)));
+        self.plan_refresh();
+        Some(truncated)
+    }
+
+    fn finish_loss(&mut self, is_counted: bool) {
+        let truncated = self.loss.take().and_then(|loss| loss.finish(is_counted));
+        self.removed.extend(truncated);
+    }
+
+    fn plan_refresh(&mut self) {
         self.refreshes_left = self.refreshes_left.max(1);
     }
 
@@ -290,11 +332,23 @@ impl DuePages {
         self.has_passed_records = passes_records;
 
         // The index looks only so far for the first record that waits, so a further query may get further.
+        let before = spilled_count(window);
         if window.finish_page(&summary) {
             self.refreshes_left = self.refreshes_left.max(1);
             self.paused_until = self.paused_until.filter(|_| !summary.has_more());
         }
+
+        let Some(loss) = &mut self.loss else { return };
+        loss.note_missing(before.saturating_sub(spilled_count(window)));
+        let is_empty = window.spilled().is_empty();
+        if loss.is_asked || is_empty {
+            self.finish_loss(summary.is_counted() || is_empty);
+        }
     }
+}
+
+fn spilled_count(window: &Window<BufferedRecord>) -> u64 {
+    window.spilled().iter().map(|range| range.waiting).sum()
 }
 
 impl Page {

@@ -12,6 +12,7 @@ mod buffered;
 pub(super) mod dedup;
 mod due;
 pub(super) mod keyless_warning;
+mod loss;
 pub(super) mod probe;
 pub(super) mod reader;
 pub(super) mod solo;

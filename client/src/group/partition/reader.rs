@@ -290,9 +290,13 @@ impl PartitionReader {
             self.dispatcher.drop_duplicates(&mut self.window);
         }
 
-        let Some(mut truncated) = self.window.truncate(self.log_start, clock) else { return };
-        // Without a new count, the next trim would report the same delayed records again.
-        self.due.plan_refresh();
+        let truncated = self.due.truncate(&mut self.window, self.log_start, clock);
+        for truncated in std::mem::take(&mut self.due.removed).into_iter().chain(truncated) {
+            self.note_removed(truncated);
+        }
+    }
+
+    fn note_removed(&mut self, mut truncated: Truncated) {
         self.removed += truncated.records;
         if let Some(earlier) = self.unreported.take() {
             truncated.offsets.start = truncated.offsets.start.min(earlier.offsets.start);
@@ -342,6 +346,8 @@ impl PartitionReader {
         let next = self.deliver_or_read(owned, turn, clock);
         self.timers.start(owned, &self.core, &self.window);
         let query_at = self.due.start(owned, &self.core, &mut self.window, clock);
+        // The next call reports the removed records that a page has counted.
+        let query_at = if self.due.removed.is_empty() { query_at } else { Some(clock.now) };
         match next {
             Next::Nothing(wake_at) => Next::Nothing(wake_at.into_iter().chain(query_at).min()),
             next => next,
