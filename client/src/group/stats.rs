@@ -55,7 +55,8 @@ pub struct GroupStats {
     /// Records not delivered or redelivered because they expired; see [`Record::ttl`](crate::Record::ttl).
     pub expired_records: u64,
     /// Timers not delivered because a later record with their key had replaced or cancelled them; see
-    /// [`Record::deliver_after`](crate::Record::deliver_after). For a queue, the brokers count them instead.
+    /// [`Record::deliver_after`](crate::Record::deliver_after). For a queue, the brokers count them instead. Timers that
+    /// are replaced while they wait outside the member's memory never reach it, and are not counted.
     pub replaced: u64,
     /// `busbar-deliver-at` and `busbar-expires-at` headers that could not be parsed and were ignored.
     pub malformed: u64,

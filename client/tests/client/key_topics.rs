@@ -141,7 +141,7 @@ async fn timers_beyond_the_window_wait_for_the_index_and_are_checked_in_batches(
     cluster.edit_all(|state| state.access.calls.clear());
 
     assert_eq!(drain(&mut consumer).await, ["new"; 1_000]);
-    assert_eq!(consumer.stats().replaced, 1_000);
+    assert_eq!(consumer.stats().replaced, 0, "the index of due times leaves the replaced timers out");
     until("all is committed", &cluster, |cluster| committed(cluster, 0) == Some(2_000)).await;
     let calls = cluster.edit_all(|state| state.access.calls.clone());
     let reads: usize = calls.iter().filter(|(rpc, _)| rpc.ends_with("GetKeys")).map(|(_, count)| count).sum();

@@ -247,6 +247,6 @@ async fn an_open_copy_delivers_no_cancelled_timer(node: &Node) -> anyhow::Result
 
     node.json("topic copy alarms moved").await?;
     let configs = node.client.admin().topic_configs().describe("moved").await?;
-    ensure!(configs.iter().any(|config| config.name == "busbar.timers.enable" && config.is_default));
+    ensure!(configs.iter().all(|config| config.name != "busbar.timers.enable"));
     Ok(())
 }

@@ -129,8 +129,8 @@ impl Settings {
         if self.has_timers() {
             // Compaction takes over. A release that does not know the config would refuse its removal.
             let entries = admin.topic_configs().describe(name).await?;
-            let is_known = entries.iter().any(|entry| entry.name == TIMERS);
-            changes.extend(is_known.then(|| (TIMERS.to_owned(), None)));
+            let is_set = entries.iter().any(|entry| entry.name == TIMERS);
+            changes.extend(is_set.then(|| (TIMERS.to_owned(), None)));
         }
         changes.extend(self.deferred.into_iter().map(|(name, value)| (name, Some(value))));
 

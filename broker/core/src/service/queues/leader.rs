@@ -571,6 +571,10 @@ impl Leader {
     async fn read_page(&self, request: PageRequest) {
         let node = &self.shared.node;
         let result = self.handle.batches.page(&request).await;
+        // A read from a bucket that is unavailable is refused as an overload.
+        if result.as_ref().is_err_and(|refusal| refusal.reason == Reason::Overloaded) {
+            node.remote.deferred_queue_reads.fetch_add(1, Relaxed);
+        }
         if let Err(refusal) = &result
             && self.shared.due_log.note(node.clock.now()).is_some()
         {
