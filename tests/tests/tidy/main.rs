@@ -20,7 +20,7 @@ use std::{path::Path, process::Command};
 use source::{Source, Violation};
 
 /// Files that may be longer, because each holds one type with one job, whose methods call each other.
-const LONG_FILES: &[&str] = &["client/delivery/src/window/mod.rs"];
+const LONG_FILES: &[&str] = &[];
 /// Functions above the limit of lines: file, name, size today.
 const LONG_FUNCTIONS: &[(&str, &str, usize)] = &[];
 

@@ -29,11 +29,14 @@ use super::{
     has_timers,
     rows::{Change, Manifest, Row, Rows, Source},
 };
-use crate::partition::{
-    Replica,
-    key_index::is_in_log,
-    log::Origin,
-    reader::{Isolation, Reader},
+use crate::{
+    env::clock::timer_now,
+    partition::{
+        Replica,
+        key_index::is_in_log,
+        log::Origin,
+        reader::{Isolation, Reader},
+    },
 };
 
 /// The bytes of batches for one write.
@@ -165,7 +168,7 @@ impl Builder {
         let start = if has_timers { log_start } else { wanted_start.unwrap_or(last_stable).min(last_stable) };
         let covered = start.max(log_start)..start.max(log_start);
         let manifest = Manifest { at, covered, records: 0, has_timers, has_caught_up: false };
-        Ok(Build::new(rows, manifest, Some(Instant::now())))
+        Ok(Build::new(rows, manifest, Some(timer_now())))
     }
 
     /// Whether the index is not ahead of the log, nor so old that compaction has removed tombstones after it.
@@ -203,7 +206,7 @@ impl Builder {
                         biased;
                         () = index.wanted.notified() => {}
                         () = collected => {}
-                        () = tokio::time::sleep_until(store_at.unwrap_or_else(Instant::now)), if store_at.is_some() => {}
+                        () = tokio::time::sleep_until(store_at.unwrap_or_else(timer_now)), if store_at.is_some() => {}
                     }
                 }
                 Err(failure) => {
@@ -383,7 +386,7 @@ impl Builder {
     async fn commit(&self, build: &mut Build, change: Change, mut next: Manifest) -> Result<(), Failure> {
         let index = self.index();
         let has_changes = !change.is_empty();
-        let is_manifest_old = build.unstored_since.is_some_and(|since| since.elapsed() >= MANIFEST_AGE);
+        let is_manifest_old = build.unstored_since.is_some_and(|since| timer_now() >= since + MANIFEST_AGE);
         // The last free space is for what frees more: votes, the catalog and retention.
         let is_disk_full = self.replica.due_index().shared().disk.is_full();
         if is_disk_full && !change.added.is_empty() {
@@ -399,7 +402,7 @@ impl Builder {
             written?;
             build.unstored_since = None;
         } else if is_manifest_old || (next != build.manifest && build.unstored_since.is_none()) {
-            build.unstored_since = Some(Instant::now());
+            build.unstored_since = Some(timer_now());
         }
 
         build.manifest = next;

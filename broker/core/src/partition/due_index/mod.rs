@@ -41,7 +41,10 @@ pub use self::{
     survey::Survey,
 };
 use super::{KeyIndexStore, PartitionSet, Replica};
-use crate::{admission::disk_space::DiskSpace, env::Clock};
+use crate::{
+    admission::disk_space::DiskSpace,
+    env::{Clock, clock::deadline_after},
+};
 
 /// How long a query waits for the builder.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -211,7 +214,7 @@ impl<'a> PartitionSchedule<'a> {
     async fn wait_until(self, is_reached: impl Fn(&Range<Offset>) -> bool + Send) -> Result<Snapshot, Refusal> {
         self.start();
         let index = self.index();
-        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+        let deadline = deadline_after(WAIT_TIMEOUT);
         let mut receiver = index.state.subscribe();
         let mut is_late = false;
         loop {
