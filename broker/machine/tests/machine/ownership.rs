@@ -392,6 +392,16 @@ fn rights_follow_only_the_derived_link_of_a_topic_that_exists() {
 }
 
 #[test]
+fn a_restored_topic_stays_closed_to_the_former_name_of_its_owner() {
+    // The second cluster has an unrelated topic of that name.
+    for topics in [&["u", "t.dlq"][..], &["u", "t", "t.dlq"]] {
+        let mut site = site_with_rules(topics);
+        site.link("u", Role::DeadLetters, "t.dlq", Tie::Former);
+        assert_decides(&site.0, "team", &[], &[Subscribe("t.dlq")]);
+    }
+}
+
+#[test]
 fn no_choice_opens_the_dead_letters_of_a_deleted_topic() {
     let reads = [Subscribe("t.dlq"), Subscribe("t.dlq.replays")];
     let mut site = site_with_rules(&["t", "t.dlq", "t.dlq.replays", "theirs"]);

@@ -202,8 +202,15 @@ impl Catalog {
         let would_open =
             new_owners.any(|owner| owner.left_over_from.is_none()) && self.topics.is_closed_leftover(owned);
 
+        // A restored topic has got a derived link from its name, without an owner or to an unrelated topic. That link
+        // would overrule the former one, and open the topic to the rights on a name that its owner has given up.
+        let of_name = self.topics.ownership().link_of_name(topic);
+        let is_foreign = |link: Link| link.owner.is_none_or(|owner| !wanted.owners.contains(&owner));
+        let has_stayed_behind =
+            tie == Tie::Former && of_name.is_some_and(|link| link.tie == Tie::Derived && is_foreign(link));
+
         let Source::Stored(table) = &mut self.topics.ownership else { return Ok(false) };
-        if would_open {
+        if would_open || has_stayed_behind {
             table.end_derivation(topic);
         }
         for link in &links {
@@ -212,6 +219,6 @@ impl Catalog {
         if !links.is_empty() {
             self.inherit_all(topic, Spare { unreachable: &wanted.unreachable, max: Some(wanted.node_replicas_max) });
         }
-        Ok(!links.is_empty())
+        Ok(has_stayed_behind || !links.is_empty())
     }
 }
