@@ -50,7 +50,9 @@ fn save_again(offset: Offset, saved: &SavedQueue) {
         saved.jobs.iter().map(|(at, job)| (*at, job.attempts)).filter(|(_, attempts)| *attempts > 0).collect()
     };
     let next = decode(&saved.encode());
-    assert_eq!((&next.done, &next.delayed, &next.removed), (&saved.done, &saved.delayed, &saved.removed));
+    // A range of an older version may count more records than it has offsets.
+    let delayed = Vec::from_iter(saved.delayed.iter().filter_map(|range| range.within(offset, Offset::new(u64::MAX))));
+    assert_eq!((&next.done, &next.delayed, &next.removed), (&saved.done, &delayed, &saved.removed));
     assert_eq!(attempts(&next), attempts(saved));
     assert_eq!(decode(&next.encode()), next);
     let repeated = next.encode_changes(next.jobs.clone(), false);

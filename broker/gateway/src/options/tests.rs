@@ -150,8 +150,9 @@ async fn headers_that_busbar_has_sent_or_that_change_nothing_pass() {
 #[tokio::test(start_paused = true)]
 async fn a_time_in_the_wrong_unit_or_form_is_refused_wherever_it_is_written() {
     let api = Api::start().await;
+    api.client.ensure_topic("store", TopicOptions::store()).await.unwrap();
     let refuses = async |method: &str, path: &str, headers: &[(&str, &str)], body: &str| {
-        let reply = api.send(method, &format!("/v1/topics/t/{path}"), headers, body).await;
+        let reply = api.send(method, &format!("/v1/topics/store/{path}"), headers, body).await;
         assert_eq!(reply.status, 400, "{path} {headers:?} {body}: {reply:?}");
         assert!(reply.detail().contains("milliseconds"), "{path} {headers:?} {body}: {reply:?}");
     };
@@ -172,7 +173,7 @@ async fn a_time_in_the_wrong_unit_or_form_is_refused_wherever_it_is_written() {
             refuses("PUT", "keys/k/record", &[], &record.to_string().replace(name, of_key)).await;
         }
     }
-    assert_eq!(api.get("/v1/topics/t/keys/k").await.status, 404);
+    assert_eq!(api.get("/v1/topics/store/keys/k").await.status, 404);
 }
 
 /// A path as httpx sends it, behind a proxy that merges slashes. Other clients keep a slash at the end, and no route

@@ -114,11 +114,13 @@ async fn replicas_from_a_move_reach_clients_dead_letter_topics_and_new_partition
 async fn a_file_reports_and_raises_what_a_move_has_left_behind() {
     let cluster = InitialCluster::start().await;
     let node = cluster.first();
-    apply(node, "topics: {t: {replicas: 1, partitions: 2}, t.dlq: {replicas: 1}}", "").await.unwrap();
+    apply(node, "topics: {t: {replicas: 2, partitions: 2}}", "").await.unwrap();
+    // With its owner's number, the topic would follow the move.
+    apply(node, "topics: {t.dlq: {replicas: 1}}", "").await.unwrap();
     move_first_partition(node.broker(), "t", 3).await;
 
     let expected = [
-        "topic t has 3 replicas, but partition 1 has only 1",
+        "topic t has 3 replicas, but partition 1 has only 2",
         "topic t.dlq has fewer replicas than the topic that it serves: set `replicas: 3`",
     ];
     assert_eq!(apply(node, "topics: {t: {}}", "").await.unwrap().warnings, expected);
