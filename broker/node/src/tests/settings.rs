@@ -312,7 +312,11 @@ async fn a_reused_name_takes_no_dead_letter_topic_from_another_topic() {
     let refused = apply(&node, "topics: {orders: {}}", "").await.unwrap_err();
     assert!(refused.contains("another topic's dead letters"), "{refused}");
 
+    // Pruning keeps the dead letters of a listed topic, whatever their name says.
     apply(&node, "topics: {refunds: {}}", "prune loss").await.unwrap();
+    assert!(node.broker().catalog().read(|catalog| catalog.topics().by_id(letters).is_some()));
+
+    apply(&node, "topics: {other: {}}", "prune loss").await.unwrap();
     apply(&node, "topics: {orders: {}}", "").await.unwrap();
 }
 
