@@ -98,7 +98,14 @@ pub(super) async fn member_is_idle(
                 anyhow::bail!(hindrance.cause);
             }
             let Some((queue, topics)) = queue else { return Ok(()) };
-            if !has_free_jobs(queue, topics).await? {
+            let idle_before = idle_since();
+            let mut jobs = waiting_jobs(queue, topics).await?;
+            if jobs == WaitingJobs::BesideLeases {
+                // The lease may be this worker's own, with its record or its acknowledgement still on the way.
+                tokio::time::sleep(QUEUE_CHECK_DELAY).await;
+                jobs = waiting_jobs(queue, topics).await?;
+            }
+            if jobs != WaitingJobs::Free && idle_since() == idle_before {
                 return Ok(());
             }
             counted_from = Instant::now() + QUEUE_CHECK_DELAY;
@@ -110,17 +117,27 @@ fn has_passed(time: Duration, since: Instant) -> bool {
     Instant::now().checked_duration_since(since).is_some_and(|passed| passed >= time)
 }
 
-/// Whether jobs may wait for nothing but a worker, as under a rate limit. Only the brokers know a queue's backlog.
-async fn has_free_jobs(queue: &Queue, topics: &[&str]) -> anyhow::Result<bool> {
+/// What the waiting jobs of a queue may wait for. Beside any other unfinished job, they may wait for their key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum WaitingJobs {
+    NoneOrBlocked,
+    BesideLeases,
+    /// Nothing but a worker, as under a rate limit.
+    Free,
+}
+
+/// Only the brokers know a queue's backlog.
+async fn waiting_jobs(queue: &Queue, topics: &[&str]) -> anyhow::Result<WaitingJobs> {
     let described = match Staleness::allow(queue.describe()).await {
-        Err(error) if error.is_retryable() => return Ok(true),
+        Err(error) if error.is_retryable() => return Ok(WaitingJobs::Free),
         // A queue whose patterns match nothing may not exist yet.
-        Err(error) if error.reason() == Some(Reason::UnknownGroup) => return Ok(false),
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) => return Ok(WaitingJobs::NoneOrBlocked),
         described => described?,
     };
 
     let read = described.partitions.iter().filter(|partition| topics.contains(&partition.topic.as_str()));
-    // Beside any other unfinished job, the waiting ones may wait for their key.
-    let mut backlogs = read.filter_map(|partition| partition.backlog.as_ref());
-    Ok(backlogs.any(|backlog| backlog.waiting > 0 && backlog.leased + backlog.delayed + backlog.given_up == 0))
+    let backlogs = read.filter_map(|partition| partition.backlog.as_ref());
+    let unblocked = backlogs.filter(|backlog| backlog.waiting > 0 && backlog.delayed + backlog.given_up == 0);
+    let jobs = unblocked.map(|backlog| if backlog.leased == 0 { WaitingJobs::Free } else { WaitingJobs::BesideLeases });
+    Ok(jobs.max().unwrap_or(WaitingJobs::NoneOrBlocked))
 }
