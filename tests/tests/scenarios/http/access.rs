@@ -137,11 +137,18 @@ async fn timers_and_watches_need_their_rights_and_a_revocation_ends_a_watch() ->
     let reader = caller("reader", Permission::Subscribe("store".into())).await?;
 
     let timer = ["Busbar-Deliver-At: 2100-01-01T00:00Z", "Content-Type: application/json"];
-    for (call, headers, body) in [("schedule", &timer[..], r#"{"value":"v"}"#), ("cancel", &[], "")] {
-        let path = format!("{STORE}/keys/k/{call}");
-        reader.post(&path, headers, body).await?.problem(403, "PERMISSION_DENIED")?;
-        writer.post(&path, headers, body).await?.lines()?;
-    }
+    let schedule = format!("{STORE}/keys/k/schedule");
+    reader.post(&schedule, &timer, r#"{"value":"v"}"#).await?.problem(403, "PERMISSION_DENIED")?;
+    writer.post(&schedule, &timer, r#"{"value":"v"}"#).await?.lines()?;
+
+    // A cancel first reads whether the key is a timer, so it needs both rights.
+    let cancel = format!("{STORE}/keys/k/cancel");
+    reader.post(&cancel, &[], "").await?.problem(403, "PERMISSION_DENIED")?;
+    writer.post(&cancel, &[], "").await?.problem(403, "PERMISSION_DENIED")?;
+    let both = [Permission::Publish("store".into()), Permission::Subscribe("store".into())];
+    let token = create_user(&admin, "owner", &both).await?;
+    let owner = Curl::new(cluster.node(1)?, &cluster.certificates()?.token(&token))?;
+    owner.post(&cancel, &[], "").await?.lines()?;
 
     let mut watches = Vec::new();
     for (path, first_events) in [
