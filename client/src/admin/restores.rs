@@ -19,7 +19,8 @@ const UPLOAD_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Starts and lists restores; see [`Admin::restores`](crate::Admin::restores). Cheap to clone.
 ///
-/// The calls need the right to administer the cluster. But whoever has deleted a topic may list, undelete and purge it.
+/// The calls need the right to administer the cluster. But the user who deleted a topic may list, undelete and
+/// purge it.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {

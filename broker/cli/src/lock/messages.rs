@@ -36,7 +36,7 @@ pub(super) enum Ending {
     InTime { code: u8 },
     /// The orders ran out or stopped before its end.
     Late,
-    /// It could not be started or ended.
+    /// The command could not be started or ended.
     Failed(String),
 }
 

@@ -53,7 +53,7 @@ pub struct Reader {
     /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
     listing: Listing,
-    /// Those of the last read, if `listing` asks for them.
+    /// The origins of the last read, if `listing` asks for them.
     origins: Vec<Origin>,
     watch: Watch,
     _guard: ReaderGuard,

@@ -329,7 +329,7 @@ struct PurgeOption {
 
 /// Delete a topic
 ///
-/// It goes into the trash, with its dead letters, replays and replies.
+/// The topic goes into the trash, with its dead letters, replays and replies.
 #[utoipa::path(delete, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath, Confirmation, PurgeOption),
     responses((status = OK, description = "The topic is deleted.", body = Deleted)))]
 async fn delete_topic(

@@ -198,7 +198,7 @@ pub(super) async fn schedule(
 /// Cancel a key's timer, with a tombstone
 ///
 /// The status is 409 unless the topic is compacted and has a key index, or if the key's last record is not scheduled.
-/// It needs the right to read the topic, too.
+/// The caller needs the right to read the topic, too.
 #[utoipa::path(
     post,
     path = "/v1/topics/{topic}/keys/{key}/cancel",

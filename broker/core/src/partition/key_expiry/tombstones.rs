@@ -42,7 +42,7 @@ pub(crate) struct Expiries {
 
 /// What the sequencer does for some [`Expiries`].
 pub(in crate::partition) enum Decision {
-    /// It stores this batch, which has these keys.
+    /// The sequencer stores this batch, which has these keys.
     Store(Bytes, Vec<Keyed>),
     /// No key needs a tombstone, if the records in flight up to this offset are stored.
     Wait(Offset),

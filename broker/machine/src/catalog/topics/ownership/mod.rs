@@ -197,7 +197,8 @@ impl Catalog {
         links.retain(|link| !self.topics.ownership().has(topic, *link));
         self.topics.ownership().check_room(owned, &links)?;
 
-        // A leftover is open while it serves another topic. Whoever gets the deleted topic's name could make it so.
+        // A leftover is readable while it serves another topic. So a user with rights on the deleted topic's name could
+        // open it by linking it.
         let mut new_owners = links.iter().filter_map(|link| self.topics.by_id(link.owner?));
         let would_open =
             new_owners.any(|owner| owner.left_over_from.is_none()) && self.topics.is_closed_leftover(owned);
