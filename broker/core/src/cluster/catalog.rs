@@ -97,6 +97,11 @@ impl ReplicatedCatalog {
     /// twice, so commands are idempotent.
     #[boxed]
     pub async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
+        self.submit_noting_repeats(command).await.map(|(outcome, _)| outcome)
+    }
+
+    /// Like [`Self::submit`], and says whether the outcome may be that of the command's second run.
+    pub(crate) async fn submit_noting_repeats(&self, command: Command) -> Result<(Outcome, bool), Refusal> {
         self.require_level(command.required_level()).await?;
         let bytes = command.encode();
         check_size(&bytes)?;
@@ -121,12 +126,12 @@ impl ReplicatedCatalog {
 
     /// Repeats `command` until it has an outcome or is refused for good. If the caller cancels this at any point,
     /// `maybe_applied` says whether an attempt may have taken effect.
-    async fn retry(&self, command: &Bytes, maybe_applied: &AtomicBool) -> Result<Outcome, Refusal> {
+    async fn retry(&self, command: &Bytes, maybe_applied: &AtomicBool) -> Result<(Outcome, bool), Refusal> {
         loop {
             // The leader may have received an attempt that is cancelled, so the flag is set during each attempt.
             let maybe_applied_earlier = maybe_applied.swap(true, Ordering::Relaxed);
             let refusal = match self.attempt(command.clone()).await {
-                Ok(outcome) => return outcome.into_result(),
+                Ok(outcome) => return Ok((outcome.into_result()?, maybe_applied_earlier)),
                 Err(refusal) => refusal,
             };
 

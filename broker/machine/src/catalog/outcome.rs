@@ -37,6 +37,8 @@ pub enum Outcome {
         /// The topic's id.
         id: TopicId,
     },
+    /// Nothing changed, because an earlier command has purged the topic. From feature level 15.
+    AlreadyPurged,
     /// The topic's settings are changed.
     TopicAltered {
         /// The topic's id.

@@ -1,7 +1,7 @@
 //! The trash in the catalog, and the offsets that a shard hides meanwhile.
 
 use busbar_machine::{
-    catalog::{Catalog, Command, Deletion, FeatureLevel, Rename, TopicConfig, TrashCommand},
+    catalog::{Catalog, Command, Deletion, FeatureLevel, Outcome, Rename, TopicConfig, TrashCommand},
     group::{
         self, Committed, GroupShard, HeldClaim, PartitionKey, PendingCommand, Staging, TopicInfo, TopicView,
         kafka::{Change, Committer, Identity, KafkaCommand, OffsetEntry},
@@ -121,6 +121,16 @@ fn late_commands_undo_no_later_one() {
         purge(&mut catalog, second, &[]).unwrap();
     }
     assert_eq!(catalog.placement().sets().len(), 0);
+}
+
+#[test]
+fn of_the_nodes_that_purge_a_topic_only_the_first_is_told_that_it_did() {
+    let mut catalog = cluster(FeatureLevel::V15, &["t"]);
+    let version = delete(&mut catalog, deletion("t", 1, 1));
+    for want in [Outcome::TopicDeleted { id: id(1) }, Outcome::AlreadyPurged] {
+        let outcome = catalog.apply(Command::Trash(TrashCommand::Purge { id: id(1), version, set_aside: Vec::new() }));
+        assert_eq!(Outcome::decode(&outcome.encode()).unwrap(), want);
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ mod sweeper;
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Catalog, Command, Deletion, Role, Topic, TrashCommand, Trashed};
+use busbar_machine::catalog::{Catalog, Command, Deletion, Outcome, Role, Topic, TrashCommand, Trashed};
 use busbar_proto::{Refusal, TopicId, ops, v1};
 
 pub(super) use self::{letters::survey_unsettled, sweeper::Sweeper};
@@ -113,22 +113,35 @@ impl Purge {
 
     /// Runs the purge, and waits until this node has applied it.
     pub(super) async fn submit(self, node: &LocalNode) -> Result<ops::PurgeDeletedResponse, Refusal> {
-        let mut response = ops::PurgeDeletedResponse::default();
-        let Some(first) = self.family.first() else { return Ok(response) };
+        let is_own = self.propose(node).await?;
+        Ok(self.report(node, is_own))
+    }
+
+    /// Returns whether this call has purged the topics, since several nodes may try at once. After a lost response that
+    /// is unknown, and counts as true, because a missing audit record is worse than a second one.
+    async fn propose(&self, node: &LocalNode) -> Result<bool, Refusal> {
+        let Some(first) = self.family.first() else { return Ok(false) };
         let id = first.topic.id;
         let command = TrashCommand::Purge { id, version: first.version, set_aside: self.set_aside.clone() };
-        node.catalog.submit(Command::Trash(command)).await.map(drop)?;
+        let (outcome, may_be_repeated) = node.catalog.submit_noting_repeats(Command::Trash(command)).await?;
         node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().stored_by_id(id).is_none()).await;
+        Ok(may_be_repeated || outcome != Outcome::AlreadyPurged)
+    }
 
+    /// What has become of each topic. Only the node that has purged them logs that.
+    fn report(&self, node: &LocalNode, is_own: bool) -> ops::PurgeDeletedResponse {
+        let mut response = ops::PurgeDeletedResponse::default();
         for Trashed { topic, .. } in &self.family {
             match node.catalog.read(|catalog| catalog.topics().by_id(topic.id).map(|kept| kept.name.to_string())) {
                 Some(new_name) => {
-                    tracing::warn!(topic = %topic.name, new_name, "a purged topic's dead letters are set aside");
+                    if is_own {
+                        tracing::warn!(topic = %topic.name, new_name, "a purged topic's dead letters are set aside");
+                    }
                     response.set_aside.push(new_name);
                 }
                 None => response.purged.push(topic.name.to_string()),
             }
         }
-        Ok(response)
+        response
     }
 }

@@ -234,11 +234,18 @@ async fn purge(node: Arc<LocalNode>, audit: Arc<Audit>, id: TopicId, cause: Purg
     if planned.is_in_doubt && may_wait {
         return;
     }
-    if let Err(refusal) = planned.submit(&node).await {
-        tracing::debug!(topic, %refusal, "a deleted topic stays in the trash until the next check");
+    let is_own = match planned.propose(&node).await {
+        Ok(is_own) => is_own,
+        Err(refusal) => {
+            tracing::debug!(topic, %refusal, "a deleted topic stays in the trash until the next check");
+            return;
+        }
+    };
+    if !is_own {
         return;
     }
 
+    drop(planned.report(&node, is_own));
     node.catalog.trash.count_purge(cause);
     audit.own_change("topic.purge", &topic, cause.text());
     if cause != PurgeCause::Expiry {

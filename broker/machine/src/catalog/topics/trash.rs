@@ -360,7 +360,7 @@ impl Catalog {
         let outcome = Outcome::TopicDeleted { id };
         let Some(root) = self.topics.trash.get(&id).filter(|root| root.version == version) else {
             if self.topics.stored_by_id(id).is_none() {
-                return Ok(Unchanged(outcome));
+                return Ok(Unchanged(Outcome::AlreadyPurged));
             }
             return Err(refusal(Reason::FailedPrecondition, format!("topic {id} was undeleted meanwhile")));
         };
