@@ -81,6 +81,8 @@ impl ClusterAdminHandler {
         let start = async {
             let has_partition = |set: &PlacedSet| set.members().any(|member| member == partition);
             storage_quotas::check_replicas(&self.node, topic, after, has_partition).await?;
+            let max = self.node.config.limits.replicas_max;
+            self.node.catalog.read(|catalog| catalog.check_room_to_hand_down(topic, after, &command, max))?;
             self.node.catalog.submit(command).await
         };
         self.authorizer.require(context, Access::Admin).await?;

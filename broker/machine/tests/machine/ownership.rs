@@ -527,6 +527,25 @@ fn replicas_that_a_move_adds_or_removes_are_handed_down() {
 }
 
 #[test]
+fn a_move_needs_room_for_the_replicas_that_it_hands_down() {
+    let mut site = Site::at(V15);
+    site.create(&["t", "t.dlq", "t.dlq.replays", "alone"]);
+    let check = |name: &str, replicas: u64, max: u32| {
+        let to = Vec::from_iter((1..=replicas).map(NodeId::new));
+        let count = to.len();
+        let command = Command::MovePartition { topic: name.into(), partition: PartitionId::new(0), to };
+        site.0.check_room_to_hand_down(name, count, &command, max).map_err(|refusal| refusal.reason)
+    };
+
+    // The five nodes have 12 replicas, and each further one of "t" adds three.
+    assert_eq!(check("t", 4, 3), Ok(()));
+    assert_eq!(check("t", 5, 3), Err(Reason::LimitReached));
+    assert_eq!(check("t", 5, 4), Ok(()));
+    assert_eq!(check("t", 3, 1), Ok(()), "a move that adds nothing must work in a full cluster");
+    assert_eq!(check("alone", 5, 1), Ok(()), "nothing is handed down");
+}
+
+#[test]
 fn an_opt_out_ends_only_the_backups_that_hold_nothing_else() {
     let names = ["t.dlq", "t.dlq.replays", "failed", "stated", "mixed", "shared"];
     let mut site = Site::at(V15);

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Role, Tie};
 use crate::catalog::{
-    Applied, Backup, Catalog, FeatureLevel, RemoteConfig, ReplicaChange, Topic, TopicKind, Topics,
+    Applied, Backup, Catalog, Command, FeatureLevel, Load, RemoteConfig, ReplicaChange, Room, Topic, TopicKind, Topics,
     topics::times::is_default,
 };
 
@@ -258,6 +258,45 @@ impl Catalog {
         }
     }
 
+    /// Checks that the nodes have room for the replicas that the owned topics get if `command` moves a set of the topic
+    /// `name` to this many `replicas`. A move has no field for the limit, so its proposer rehearses it.
+    ///
+    /// # Errors
+    /// The nodes would have more than `node_replicas_max` replicas on average.
+    pub fn check_room_to_hand_down(
+        &self,
+        name: &str,
+        replicas: usize,
+        command: &Command,
+        node_replicas_max: u32,
+    ) -> Result<(), Refusal> {
+        let Some(owner) = self.topics.by_name(name).filter(|it| replicas > self.replicas_of(it) as usize) else {
+            return Ok(());
+        };
+
+        let mut after = self.clone();
+        // A refused move adds nothing, and the proposer gets its refusal later.
+        let _ = after.apply(command.clone());
+        let added_to = |id: &TopicId| {
+            let [old, new] = [self, &after].map(|catalog| {
+                let sets = catalog.topics.by_id(*id).into_iter().flat_map(|topic| catalog.placement.sets_of(topic));
+                sets.map(|set| set.target().len() as u64).sum::<u64>()
+            });
+            new.saturating_sub(old)
+        };
+        let handed_down: u64 = self.topics.with_inheritors(owner.id).iter().skip(1).map(&added_to).sum();
+        if handed_down == 0 {
+            return Ok(());
+        }
+
+        let added = handed_down + added_to(&owner.id);
+        let checked = Load::new(self, self.nodes.eligible(&[])).check_room(&owner.name, added, node_replicas_max, Room::Limit);
+        checked.map_err(|refusal| {
+            let message = format!("with the topics that it owns, {}", refusal.message);
+            Refusal::new(refusal.reason, message)
+        })
+    }
+
     /// Runs a command that starts or cancels the move of one set. If that changes its topic's number of replicas, the
     /// owned topics follow.
     pub(in crate::catalog) fn move_and_hand_down(
@@ -284,6 +323,7 @@ impl Catalog {
         let candidates = if after > before { Vec::from_iter(self.nodes.ids()) } else { old_nodes };
         let avoided = Vec::from_iter(candidates.into_iter().filter(|node| !new_nodes.contains(node)));
         for inheritor in self.topics.with_inheritors(id).into_iter().skip(1) {
+            // The proposer has checked the limit: see `check_room_to_hand_down`. A cancellation only restores replicas.
             self.inherit_replicas(inheritor, Some(before), Spare { unreachable: &avoided, max: None });
         }
         Ok(applied)
