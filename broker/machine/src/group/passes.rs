@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{ClaimId, GroupName, Offset};
+use busbar_proto::{ClaimId, GroupName, Offset, PartitionId, TopicId};
 use bytes::{Bytes, BytesMut};
 
 use super::{Committed, Group, GroupShard, PartitionKey, Position, ResetEntry};
@@ -21,6 +21,10 @@ const PASSES_MAX: usize = 8;
 const STATE_BYTES_MAX: usize = 1 << 10;
 /// A pass without its states.
 const PASS_BYTES: usize = 48;
+/// The topics whose deletion of offsets a group remembers. An older deletion counts for all topics.
+const DELETIONS_MAX: usize = 16;
+/// A topic's id and a claim. A deletion frees more, so it needs no room.
+const DELETION_BYTES: usize = 26;
 
 /// What a group has read in a partition after a reset. Needs feature level 15.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,10 +97,33 @@ pub(super) fn bytes_of(passes: &[Pass]) -> usize {
 }
 
 impl Group {
-    /// The highest claim that a deleted group of this name may have had. It is 0 if no group was deleted before, if the
-    /// group was created below feature level 15, or if it was restored.
-    pub fn claim_at_creation(&self) -> ClaimId {
-        self.claim_at_creation
+    /// The highest claim under which the group, or a deleted one of its name, may have read `topic` before it started
+    /// without offsets. It is 0 if nothing was deleted, or that was below feature level 15 or before a restore.
+    pub fn claim_at_start(&self, topic: TopicId) -> ClaimId {
+        self.claims_at_deletion.get(&topic).map_or(self.claim_at_creation, |claim| self.claim_at_creation.max(*claim))
+    }
+
+    /// Runs before the group's offsets in `topic` are deleted, with their passes. Needs feature level 15.
+    pub(super) fn note_offset_deletion(&mut self, topic: TopicId) {
+        let key = |partition| PartitionKey { topic, partition: PartitionId::new(partition) };
+        // Kafka's consumers write no dead letters.
+        if self.kafka().is_some() || self.partitions.range(key(0)..=key(u32::MAX)).next().is_none() {
+            return;
+        }
+
+        let mut claims = self.claims_at_deletion.clone();
+        claims.insert(topic, self.last_claim);
+        let oldest = claims.iter().map(|(topic, claim)| (*claim, *topic)).min();
+        if let Some((claim, topic)) = oldest.filter(|_| claims.len() > DELETIONS_MAX) {
+            claims.remove(&topic);
+            self.claim_at_creation = self.claim_at_creation.max(claim);
+        }
+        self.set_claims_at_deletion(claims);
+    }
+
+    fn set_claims_at_deletion(&mut self, claims: BTreeMap<TopicId, ClaimId>) {
+        self.bytes += claims.len() * DELETION_BYTES;
+        self.bytes -= std::mem::replace(&mut self.claims_at_deletion, claims).len() * DELETION_BYTES;
     }
 
     /// Replaces the passes of a partition that has a position.
@@ -112,8 +139,9 @@ pub(super) fn put_state(shard: &GroupShard, out: &mut BytesMut) {
     for position in shard.groups.values().flat_map(|group| group.partitions.values()) {
         position.passes.put(out);
     }
-    if shard.claim_floor.get() > 0 {
-        shard.groups.values().for_each(|group| group.claim_at_creation.put(out));
+    for group in shard.groups.values() {
+        group.claim_at_creation.put(out);
+        group.claims_at_deletion.put(out);
     }
 }
 
@@ -125,10 +153,11 @@ pub(super) fn read_state(shard: &mut GroupShard, reader: &mut Reader<'_>) -> Res
         }
         shard.bytes += group.bytes;
     }
-    if shard.claim_floor.get() > 0 {
-        for group in shard.groups.values_mut() {
-            group.claim_at_creation = Field::get(reader, "claim at creation")?;
-        }
+    for group in shard.groups.values_mut() {
+        group.claim_at_creation = Field::get(reader, "claim at creation")?;
+        shard.bytes -= group.bytes;
+        group.set_claims_at_deletion(Field::get(reader, "claims at deletion")?);
+        shard.bytes += group.bytes;
     }
     Ok(())
 }

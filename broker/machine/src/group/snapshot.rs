@@ -322,6 +322,7 @@ fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
         generation,
         last_claim,
         claim_at_creation: _,
+        claims_at_deletion: _,
         idle_since_ms,
         membership: _,
         partitions,

@@ -94,8 +94,10 @@ impl Position {
 pub struct Group {
     pub(super) generation: Generation,
     pub(super) last_claim: ClaimId,
-    /// See [`Self::claim_at_creation`].
+    /// The highest claim that a deleted group of this name may have had. See [`Self::claim_at_start`].
     pub(super) claim_at_creation: ClaimId,
+    /// The highest claim at the last deletion of the offsets in each topic. See [`Self::claim_at_start`].
+    pub(super) claims_at_deletion: BTreeMap<TopicId, ClaimId>,
     /// When the last member left, in milliseconds since the Unix epoch.
     pub(super) idle_since_ms: i64,
     pub(super) membership: Membership,
@@ -123,6 +125,7 @@ impl Group {
             generation: Generation::new(0),
             last_claim: ClaimId::new(0),
             claim_at_creation: ClaimId::new(0),
+            claims_at_deletion: BTreeMap::new(),
             idle_since_ms: 0,
             membership: Membership::Native(Indexed::default()),
             partitions: BTreeMap::new(),

@@ -284,6 +284,26 @@ fn a_queue_gets_its_state_and_its_totals_back_until_the_topic_is_purged() {
 }
 
 #[test]
+fn from_level_15_a_group_remembers_in_which_topic_its_offsets_were_deleted() {
+    for has_level_15 in [false, true] {
+        let mut shard = GroupShard::new();
+        let _ = apply(&mut shard, group::Command::RaiseToLevel14);
+        if has_level_15 {
+            let _ = apply(&mut shard, group::Command::RaiseToLevel15);
+        }
+        let change =
+            |change| group::Command::Queue(Box::new(QueueCommand { now_ms: 5, topics: Some(view(1, 1, "t")), change }));
+        let claimed = apply(&mut shard, change(queue::Change::Claim { group: reader(), key: KEY, start: Offset::new(0) }));
+        let group::Outcome::Queue(queue::Reply::Claimed(claimed)) = claimed else { panic!("{claimed:?}") };
+        let _ = apply(&mut shard, change(queue::Change::DeleteOffsets { group: reader(), topics: vec![KEY.topic] }));
+
+        let queue = shard.group(&reader()).unwrap();
+        assert_eq!(queue.claim_at_start(KEY.topic) >= claimed.claim, has_level_15);
+        assert_eq!(queue.claim_at_start(id(2)).get(), 0, "the dead letters of other topics are not in doubt");
+    }
+}
+
+#[test]
 fn a_transaction_that_ends_during_the_deletion_reaches_the_hidden_offsets() {
     for (outcome, want) in [(transaction::Outcome::Commit, Some(4)), (transaction::Outcome::Abort, None)] {
         let mut shard = GroupShard::new();

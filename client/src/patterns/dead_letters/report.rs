@@ -43,7 +43,7 @@ pub struct ReplayReport {
     /// Dead letters whose record the group is about to get again after a reset. They stay pending.
     pub due_again: u64,
     /// Dead letters whose record the group may have finished since: they are from before 0.8.0 and the group was reset,
-    /// or the group was deleted and created again. They stay pending, and
+    /// or the group or its offsets were deleted. They stay pending, and
     /// [`DeadLetterFilter::all`](crate::DeadLetterFilter::all) replays them.
     pub uncertain: u64,
     /// Records that are not dead letters.

@@ -10,8 +10,8 @@
 //!   claim 4: fails, letter A │ reset │ no member yet               A is left out for now
 //!   claim 4: fails, letter A │ reset │ a reset skips the record    A is replayed
 //! ```
-//! A dead letter from before 0.8.0 has no claim. And of a group that was deleted and created again, nobody knows where
-//! it has started to read. Such dead letters are left out as uncertain if the group may have finished their records.
+//! A dead letter from before 0.8.0 has no claim. And after a deletion of a group or its offsets, nobody knows where the
+//! group has started to read. Such dead letters are left out as uncertain if the group may have finished their records.
 //!
 //! Invariant: a dead letter is called finished only if that is certain.
 
@@ -105,9 +105,8 @@ pub(super) async fn find(cluster: &Arc<Cluster>, candidates: &[&Candidate]) -> R
             for found in response.rereads {
                 let candidate = chunk.get(found.record as usize).filter(|candidate| is_deliverable(candidate));
                 let Some(&&Candidate { position, job, claim, .. }) = candidate else { continue };
-                // An unknown start says only that some group was deleted before this one was created. It takes a claim
-                // to tell that the dead letter is from that time.
-                if claim.map_or(found.is_start_unknown, |claim| claim > found.claim) {
+                // A dead letter without a claim may be from any time, so also from before a deletion.
+                if claim.is_some_and(|claim| claim > found.claim) {
                     continue;
                 }
                 let is_certain = claim.is_some() && !(found.is_start_unknown && found.is_finished);

@@ -238,20 +238,36 @@ async fn a_dead_letter_whose_record_may_have_succeeded_since_needs_all() -> anyh
     };
     create(&client, "orders", Cleanup::Delete, ["paid", "fails again"].map(Record::new).to_vec()).await?;
     work(&client, "search", "orders", &[false, false]).await?;
+    work(&client, "mail", "orders", &[true, true]).await?;
     client.admin().allow_data_loss(true).delete_group("search").await?;
     work(&client, "search", "orders", &[true, false]).await?;
     assert_eq!(counts(DeadLetterFilter::pending()).await?, (1, 1, false));
     assert_eq!(counts(DeadLetterFilter::all().at_offset(0)).await?, (1, 0, true));
 
     // A dead letter of 0.7.0 has neither its topic's id nor a claim.
-    let metadata = [("group", "mail"), ("topic", "orders"), ("partition", "0"), ("offset", "0")];
-    let add = |letter: Record, (name, value): (&str, &'static str)| letter.header(format!("busbar-dlq-{name}"), value);
-    publish(&client, "orders.dlq", vec![metadata.into_iter().fold(Record::new("paid"), add)]).await?;
-    work(&client, "mail", "orders", &[true, true]).await?;
-    assert_eq!(client.dead_letters("orders.dlq").plan_replay(DeadLetterFilter::pending(), None).await?.replayed(), 1);
+    let old_letter = |group: &'static str| {
+        let metadata = [("group", group), ("topic", "orders"), ("partition", "0"), ("offset", "0")];
+        metadata.into_iter().fold(Record::new("paid"), |letter, (name, value)| letter.header(format!("busbar-dlq-{name}"), value))
+    };
+    let pending = |group: &str| DeadLetterFilter::pending().of_group(group);
+    publish(&client, "orders.dlq", vec![old_letter("mail"), old_letter("audit")]).await?;
+    assert_eq!(client.dead_letters("orders.dlq").plan_replay(pending("mail"), None).await?.replayed(), 1);
     reset(&client, "mail", "orders", 0).await?;
     work(&client, "mail", "orders", &[true, true]).await?;
-    assert_eq!(counts(DeadLetterFilter::pending()).await?, (0, 1, false));
+    assert_eq!(counts(pending("mail")).await?, (0, 1, false));
+
+    work(&client, "audit", "orders", &[true, true]).await?;
+    client.admin().allow_data_loss(true).delete_group("audit").await?;
+    work(&client, "audit", "orders", &[true, true]).await?;
+    assert_eq!(counts(pending("audit")).await?, (0, 1, false));
+
+    work(&client, "index", "orders", &[false, false]).await?;
+    let mut request = busbar_client::ops::ForgetTopicRequest::default();
+    request.group = "index".to_owned();
+    request.topic = "orders".to_owned();
+    client.admin().allow_data_loss(true).forget_topic(request).await?;
+    work(&client, "index", "orders", &[true, false]).await?;
+    assert_eq!(counts(pending("index")).await?, (1, 1, false));
     cluster.finish().await
 }
 

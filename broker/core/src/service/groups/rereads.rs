@@ -14,7 +14,7 @@ use bytes::Bytes;
 /// The passes of a group in the partitions of one topic. Each has an end, which for the last one is the current commit.
 pub(super) struct Passes {
     by_partition: BTreeMap<u32, Vec<Pass>>,
-    /// The partitions whose first pass stands for what the group has read from its creation on.
+    /// The partitions whose first pass stands for what the group has read since it started without offsets.
     from_creation: BTreeSet<u32>,
 }
 
@@ -26,8 +26,8 @@ impl Passes {
         let mut from_creation = BTreeSet::new();
         for (key, position) in group.partitions().range(key(0)..=key(u32::MAX)) {
             let mut passes = position.passes.clone();
-            // A group that replaces a deleted one may have read any record again, unless it has begun with a reset.
-            let claim = group.claim_at_creation();
+            // After a deletion of the group or its offsets, it may have read any record again, unless a reset came first.
+            let claim = group.claim_at_start(topic);
             if claim.get() > 0 && passes.first().is_none_or(|first| first.claim > claim) {
                 let [start, end] = [0, u64::MAX].map(|offset| (Offset::new(offset), Bytes::new()));
                 passes.insert(0, Pass { claim, start, end: Some(end) });

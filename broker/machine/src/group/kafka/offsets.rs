@@ -235,12 +235,16 @@ pub(super) fn delete(
         _ => group.subscriptions().map(ToString::to_string).collect(),
     };
 
+    let has_level_15 = shard.limits.has_level_15;
     let results = shard.change(name, |group, topics| {
         let delete = |key: &PartitionKey| {
             if topics.get(&key.topic).is_some_and(|topic| subscribed.contains(topic.name.as_str()))
                 || group.partitions.get(key).is_some_and(|position| position.holder.is_some())
             {
                 return Err(KafkaError::GroupSubscribedToTopic);
+            }
+            if has_level_15 {
+                group.note_offset_deletion(key.topic);
             }
             group.remove_position(*key);
             group.take_pending(*key);

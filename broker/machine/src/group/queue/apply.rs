@@ -295,6 +295,14 @@ fn delete_offsets(shard: &mut GroupShard, name: &GroupName, topics: &[TopicId]) 
     if group.member_count() > 0 {
         return Err(refusal(Reason::GroupActive, format!("queue '{name}' has workers: stop them first")));
     }
-    shard.change(name, |group, _| topics.iter().for_each(|topic| group.remove_topic(*topic)));
+    let has_level_15 = shard.limits.has_level_15;
+    shard.change(name, |group, _| {
+        for topic in topics {
+            if has_level_15 {
+                group.note_offset_deletion(*topic);
+            }
+            group.remove_topic(*topic);
+        }
+    });
     Ok(Reply::Done)
 }
