@@ -209,7 +209,7 @@ pub struct Replay {
     pub waiting_groups: Vec<String>,
     /// The groups that get records which they had not given up, among those that the caller may see.
     pub other_groups: Vec<String>,
-    /// The last two keys, and the records that the replay has undone, for people.
+    /// The last two keys, and the records that the replay has stored again, for people.
     pub group_warnings: Vec<String>,
     /// Why dead letters were left out and what to do, for people.
     pub omissions: Vec<String>,

@@ -391,12 +391,37 @@ fn give_up_keys(cluster: &Cluster, keys: &[&str]) -> Vec<Record> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_record_that_arrives_during_a_republish_is_spared_or_named() {
+async fn a_later_record_that_arrives_during_a_republish_stays_the_value_of_its_key() {
     let (cluster, client) = Cluster::with_topic(1).await;
+    let report = overtaken_republish(&cluster, &client).await.expect("replayed");
+
+    assert_eq!((report.replayed(), report.superseded), (1, 1));
+    assert_eq!(cluster.values(0), ["old", "old", "new", "new", "old", "new"]);
+    assert!(report.warnings.concat().contains("t/0/2 arrived during the replay"), "{report:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_fails_if_it_cannot_put_a_record_back_and_the_next_one_does_that() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let faults = [PublishFault::None, PublishFault::Refuse(Reason::BatchTooLarge)];
+    cluster.edit(0, |partition| partition.publish_faults.extend(faults));
+    let error = overtaken_republish(&cluster, &client).await.expect_err("the copy is refused");
+    assert!(matches!(&error, DeadLetterError::Overwritten { records, .. } if records == &["t/0/2"]), "{error:?}");
+
+    let dead = client.dead_letters("t.dlq");
+    for _ in 0..2 {
+        let report = soon("the replay", dead.republish(DeadLetterFilter::pending())).await.expect("replayed");
+        assert_eq!(report.replayed(), 0);
+        assert_eq!(cluster.values(0), ["old", "old", "new", "new", "old", "new"]);
+    }
+}
+
+/// Republishes the keys "a" and "b", which both get a new value just before "a" is published.
+async fn overtaken_republish(cluster: &Cluster, client: &Client) -> Result<ReplayReport, DeadLetterError> {
     cluster.create("t.dlq", 2);
     // Each partition's dead letters get a journal entry of their own.
-    let letters = (0..).zip(give_up_keys(&cluster, &["a", "b"]));
-    store_letters(&client, letters.map(|(partition, letter)| letter.partition(partition))).await;
+    let letters = (0..).zip(give_up_keys(cluster, &["a", "b"]));
+    store_letters(client, letters.map(|(partition, letter)| letter.partition(partition))).await;
 
     let has_entry =
         || cluster.edit_all(|state| state.topics.get("t.dlq.replays").is_some_and(|it| it.partitions[0].log.end() > 0));
@@ -410,11 +435,7 @@ async fn a_later_record_that_arrives_during_a_republish_is_spared_or_named() {
     };
     let dead = client.dead_letters("t.dlq");
     let both = async { tokio::join!(dead.republish(DeadLetterFilter::pending()), overtake) };
-    let report = soon("the replay", both).await.0.expect("replayed");
-
-    assert_eq!((report.replayed(), report.superseded), (1, 1));
-    assert_eq!(cluster.values(0), ["old", "old", "new", "new", "old"]);
-    assert!(report.warnings.concat().contains("has undone t/0/2,"), "{report:?}");
+    soon("the replay", both).await.0
 }
 
 #[tokio::test(start_paused = true)]

@@ -61,6 +61,17 @@ pub enum DeadLetterError {
         /// The target topic of the unfinished replay.
         to: String,
     },
+    /// Records arrived in a compacted topic just before replayed ones of their keys, and could not be put back.
+    #[error(
+        "the replay has overwritten {} and can't put that back ({cause}): replay again, or first publish it again",
+        .records.join(", ")
+    )]
+    Overwritten {
+        /// The records' locations: `TOPIC/PARTITION/OFFSET`.
+        records: Vec<String>,
+        /// Why no copy of them is the value of their keys.
+        cause: String,
+    },
     /// The replay journal contains a record that no replay wrote.
     #[error("offset {offset} of {journal:?}: {fault}; cannot determine which dead letters were already replayed")]
     Journal {
@@ -94,6 +105,7 @@ impl DeadLetterError {
             | Self::Fenced { .. }
             | Self::Refused { .. }
             | Self::Unfinished { .. }
+            | Self::Overwritten { .. }
             | Self::Journal { .. } => false,
         }
     }

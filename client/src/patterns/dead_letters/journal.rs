@@ -38,6 +38,7 @@ use busbar_delivery::{
 };
 use busbar_proto::{Offset, TopicId, derived::ReplayTopic};
 
+use super::outdated::Checked;
 use crate::TopicLineage;
 
 /// The header that holds [`Batch::partitions`].
@@ -86,12 +87,14 @@ pub(super) struct Batch {
     pub(super) partitions: Option<u32>,
     /// The record is published with a corrected value, which only the replay that wrote the entry knows.
     pub(super) is_corrected: bool,
+    /// Up to where a compacted target had no later record of the keys. Stored in the header `busbar-dlq-checked`.
+    pub(super) checked: Checked,
 }
 
 impl Batch {
     /// A batch with the parts that an entry's text has.
     pub(super) fn new(of: TopicId, partition: u32, letters: Ranges, to: String) -> Self {
-        Self { of, partition, letters, to, to_id: None, partitions: None, is_corrected: false }
+        Self { of, partition, letters, to, to_id: None, partitions: None, is_corrected: false, checked: Checked::default() }
     }
 
     /// The part of the batch whose dead letters are in `topic`, if any. The offsets of dead letters that a restore has

@@ -17,10 +17,12 @@ use super::{
     outdated::Checked,
     reader::Scan,
     record::{REPLAYED_HEADER, parse_location},
+    rights::Rights,
     survey::Omission,
     target::Target,
 };
 use crate::{
+    admin::Permission,
     cluster::{Cluster, growth, staleness::Staleness},
     error::ClientError,
     missing_topic,
@@ -70,6 +72,11 @@ pub(super) async fn find(
     let mut omitted = Vec::new();
     for ((topic, is_origin), candidates) in by_topic {
         let Some(id) = id_if_compacted(cluster, topic).await? else { continue };
+        // An empty partition is not read below, but the replay must be able to see what arrives there.
+        if target.reaches_all_groups() && !Rights::fetch(cluster).await?.has(Permission::Subscribe(topic.to_owned())).await? {
+            omitted.extend(candidates.iter().map(|candidate| (candidate.position, Omission::Unreadable)));
+            continue;
+        }
         let counts = growth::partition_counts(cluster, id).await?;
         let by_partition = partitions_of(&candidates, &counts, is_origin);
 

@@ -12,6 +12,7 @@
 //! | `survey`, `candidate` | which dead letters need no replay, because of what has happened since |
 //! | `rereads`, `later_records` | two such causes: a reset of the group; a later record of the key |
 //! | `outdated` | the check for a later record that has arrived since the survey |
+//! | `overwritten` | puts back a record that has arrived just before the replayed one |
 //! | `topic_finder` | the current name of a topic that is stored by its id |
 //! | `replayed` | finds the record that has replayed a dead letter to its group |
 //! | `discard` | marks dead letters that are not to be replayed |
@@ -29,6 +30,7 @@ mod journal;
 mod later_records;
 mod originals;
 mod outdated;
+mod overwritten;
 mod reader;
 mod record;
 mod replay;

@@ -1,7 +1,7 @@
 //! Finds the records of a key that have arrived since a replay has looked for later records in a compacted topic.
 //!
 //! The replay notes how far it has looked, and writes that into a record for a replay topic. The receiver reads on from
-//! there. A replay that publishes to the compacted topic itself reads on before and after each journal entry.
+//! there. A replay that publishes to the compacted topic itself reads on before each journal entry.
 //!
 //! Invariant: the receiver checks each delivery while it holds the lease. Under key order, no other record of the key
 //! in that partition is delivered meanwhile, so a record that the check does not see is handled after the replayed one.
@@ -42,7 +42,7 @@ const KEYS_MAX: usize = 250_000;
 const HAD_VALUE: &str = "value";
 
 /// How far a replay has looked for later records of a key. Its text is like `0:17 3:5 value`.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Checked {
     /// Each partition that may hold the key, with the offset up to which it has no later record.
     pub(super) ends: Vec<(u32, u64)>,
@@ -73,7 +73,7 @@ impl std::str::FromStr for Checked {
 }
 
 impl Checked {
-    fn end_of(&self, partition: u32) -> Option<u64> {
+    pub(super) fn end_of(&self, partition: u32) -> Option<u64> {
         self.ends.iter().find(|(checked, _)| *checked == partition).map(|(_, end)| *end)
     }
 }
@@ -178,14 +178,14 @@ impl ReplayCheck {
         Ok(false)
     }
 
-    /// The offset of the last record that each dead letter's key has got since it was checked, by the dead letter and
-    /// the partition of `topic`.
-    pub(super) async fn later_offsets(
+    /// The dead letters whose key has got a record in `topic` since they were checked, and how far the others are checked
+    /// now.
+    pub(super) async fn overtaken(
         &self,
         cluster: &Arc<Cluster>,
         topic: (&str, TopicId),
         letters: &[DeadLetterRecord],
-    ) -> Result<BTreeMap<(Position, u32), u64>, DeadLetterError> {
+    ) -> Result<(BTreeSet<Position>, Checked), DeadLetterError> {
         let mut by_partition: BTreeMap<u32, Vec<(Position, u128, u64)>> = BTreeMap::new();
         for letter in letters {
             let Some((checked, key)) = letter.checked.as_ref().zip(letter.original_key()) else { continue };
@@ -193,9 +193,10 @@ impl ReplayCheck {
                 by_partition.entry(partition).or_default().push((letter.position(), key_hash(key), end));
             }
         }
-        let mut later = BTreeMap::new();
+        let mut overtaken = BTreeSet::new();
+        let mut checked = Checked::default();
         if by_partition.is_empty() {
-            return Ok(later);
+            return Ok((overtaken, checked));
         }
 
         let partitions: BTreeSet<u32> = by_partition.keys().copied().collect();
@@ -206,10 +207,11 @@ impl ReplayCheck {
             let found = self.read(cluster, topic, stored, from, &keys).await?;
             for (letter, key, end) in wanted {
                 let last = found.last.get(key).filter(|last| last.offset >= *end);
-                later.extend(last.map(|last| ((*letter, stored.partition), last.offset)));
+                overtaken.extend(last.map(|_| *letter));
             }
+            checked.ends.push((stored.partition, stored.to));
         }
-        Ok(later)
+        Ok((overtaken, checked))
     }
 
     /// What the `stored` offsets hold of these keys, from the offset `from` on.

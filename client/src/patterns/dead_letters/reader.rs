@@ -13,7 +13,7 @@ use super::{
     DeadLetters,
     error::DeadLetterError,
     journal::{self, Entry, History},
-    record::{DeadLetterRecord, Origin},
+    record::{CHECKED_HEADER, DeadLetterRecord, Origin},
     topic_finder::{TopicFinder, Whereabouts},
 };
 use crate::{
@@ -357,6 +357,7 @@ pub(super) async fn history(
             batch.to_id = number_in(&record, journal::TARGET_ID_HEADER);
             batch.partitions = number_in(&record, journal::PARTITIONS_HEADER);
             batch.is_corrected = record.header(journal::CORRECTED_HEADER).is_some();
+            batch.checked = number_in(&record, CHECKED_HEADER).unwrap_or_default();
         }
 
         // This record closes the previous entry, and says where that entry's records end in the target. An entry with

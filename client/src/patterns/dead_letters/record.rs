@@ -17,7 +17,8 @@ use crate::{consumer::ConsumedRecord, record::Record};
 pub(super) const HEADER_PREFIX: &str = "busbar-dlq-";
 /// The header of a replayed record that holds the offset of its journal entry.
 pub(super) const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
-/// The header of a record in a replay topic whose origin is compacted. It holds a [`Checked`].
+/// The header of a record in a replay topic whose origin is compacted, and of a journal entry for a compacted topic.
+/// It holds a [`Checked`].
 pub(super) const CHECKED_HEADER: &str = "busbar-dlq-checked";
 
 /// A record that a consumer group gave up, read from a dead-letter topic. It dereferences to a [`ConsumedRecord`] whose

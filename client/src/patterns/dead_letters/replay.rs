@@ -29,10 +29,10 @@ use super::{
     candidate::Position,
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
-    originals::is_forbidden,
-    outdated::ReplayCheck,
+    outdated::{Checked, ReplayCheck},
+    overwritten::Overwrites,
     reader::{self, DeadLetterFilter, DeadLetterReader},
-    record::{DeadLetterRecord, ENTRY_HEADER},
+    record::{CHECKED_HEADER, DeadLetterRecord, ENTRY_HEADER},
     report::ReplayReport,
     routing::{Interrupted, partition_of},
     survey::{Omission, Survey},
@@ -324,7 +324,9 @@ impl<'a> Replay<'a> {
 
         let interrupted = Interrupted { entry, counts: &counts };
         let mut missing =
-            interrupted.missing(&producer, letters).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
+            interrupted.missing(&producer, letters.clone()).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
+        // The interrupted replay is fenced now, and may not have looked behind the records that it has stored.
+        self.repair(entry, &batch.to, &letters, &batch.checked).await?;
         let obsolete =
             Box::pin(Survey::obsolete_among(self.dead, &Target::Topic(batch.to.clone()), &mut missing)).await?;
         let fits = |letter: &DeadLetterRecord| {
@@ -335,10 +337,14 @@ impl<'a> Replay<'a> {
         self.producers.insert(batch.to.clone(), producer);
         self.report.taken_up += missing.len() as u64;
 
-        // The entry can be continued only with its own partition count.
+        // The entry can be continued only with its own partition count. For a compacted topic it must also say how far
+        // that was checked, which the entries of releases before 0.8.0 don't.
         let is_count_known = counts.len() == 1;
-        if refused.is_empty() && (is_count_known || missing.is_empty()) {
+        let needs_check = ReplayTopic::of(&batch.to).is_none() && missing.iter().any(|letter| letter.checked.is_some());
+        let can_continue = is_count_known && !(needs_check && batch.checked.ends.is_empty());
+        if refused.is_empty() && (can_continue || missing.is_empty()) {
             self.deliver(entry, &batch.to, counts[0], &missing).await?;
+            self.repair(entry, &batch.to, &missing, &batch.checked).await?;
             return self.end().await;
         }
 
@@ -434,8 +440,7 @@ impl<'a> Replay<'a> {
     /// Writes one journal entry, then publishes its records.
     async fn publish(&mut self, to: &str, letters: &[DeadLetterRecord]) -> Result<(), DeadLetterError> {
         // The survey may be minutes old. A dead letter that is left out here stays pending, and stands for its repeats.
-        let later = self.later_offsets(to, letters).await?;
-        let overtaken = BTreeSet::from_iter(later.into_keys().map(|(letter, _)| letter));
+        let (overtaken, checked) = self.overtaken(to, letters).await?;
         self.report.superseded += overtaken.len() as u64;
         let letters = Vec::from_iter(letters.iter().filter(|letter| !overtaken.contains(&letter.position())).cloned());
 
@@ -457,34 +462,42 @@ impl<'a> Replay<'a> {
             to_id,
             partitions: Some(partitions),
             is_corrected: self.corrected_value.is_some(),
+            checked: checked.clone(),
         });
         let entry = self.write(&started).await?;
         self.history.add(&self.lineage, entry, started);
 
-        self.deliver(entry, to, partitions, &letters).await
+        self.deliver(entry, to, partitions, &letters).await?;
+        self.repair(entry, to, &letters, &checked).await
     }
 
-    /// See [`ReplayCheck::later_offsets`]. Empty for a replay topic, whose receivers check each record themselves.
-    async fn later_offsets(
+    /// See [`ReplayCheck::overtaken`]. Empty for a replay topic, whose receivers check each record themselves.
+    async fn overtaken(
         &mut self,
         to: &str,
         letters: &[DeadLetterRecord],
-    ) -> Result<BTreeMap<(Position, u32), u64>, DeadLetterError> {
+    ) -> Result<(BTreeSet<Position>, Checked), DeadLetterError> {
         if letters.is_empty() || ReplayTopic::of(to).is_some() {
-            return Ok(BTreeMap::new());
+            return Ok((BTreeSet::new(), Checked::default()));
         }
 
         let id = self.producer(to).await?.topic_id();
-        let found = Box::pin(self.check.later_offsets(&self.dead.cluster, (to, id), letters)).await;
-        // The survey reads nothing from an empty topic, so it has not noticed the missing right.
-        if found.as_ref().is_err_and(is_forbidden) {
-            let warning = format!("you may not read {to}, so the replay may have undone its newest records");
-            if !self.report.warnings.contains(&warning) {
-                self.report.warnings.push(warning);
-            }
-            return Ok(BTreeMap::new());
+        Box::pin(self.check.overtaken(&self.dead.cluster, (to, id), letters)).await
+    }
+
+    /// Puts back what an entry's records have overwritten in `topic`. Must succeed before the entry is closed.
+    async fn repair(
+        &mut self,
+        entry: u64,
+        topic: &str,
+        letters: &[DeadLetterRecord],
+        checked: &Checked,
+    ) -> Result<(), DeadLetterError> {
+        let overwrites = Overwrites { cluster: &self.dead.cluster, topic, entry, letters, checked };
+        for location in Box::pin(overwrites.repair()).await? {
+            self.report.warnings.push(format!("{location} arrived during the replay, and is stored again behind it"));
         }
-        found
+        Ok(())
     }
 
     /// Publishes an entry's records, spread over the first `partitions` of `to`.
@@ -523,18 +536,8 @@ impl<'a> Replay<'a> {
             }
         })?;
 
-        // Nothing can stop a record that arrives between the last check and the publish, so it is named.
-        let later = self.later_offsets(to, letters).await?;
-        let mut undone = Vec::new();
-        for ((letter, partition), offset) in letters.iter().zip(targets).zip(offsets) {
+        for (partition, offset) in targets.into_iter().zip(offsets) {
             stored.advance(partition, offset.saturating_add(1));
-            let replaced = later.get(&(letter.position(), partition)).filter(|later| **later < offset);
-            undone.extend(replaced.map(|later| format!("{to}/{partition}/{later}")));
-        }
-        if !undone.is_empty() {
-            let undone = undone.join(", ");
-            let warning = format!("the replay has undone {undone}, which arrived meanwhile: publish that again");
-            self.report.warnings.push(warning);
         }
         self.stored = Some(stored);
         *self.report.to.entry(to.to_owned()).or_default() += letters.len() as u64;
@@ -568,6 +571,11 @@ impl<'a> Replay<'a> {
         }
         if let Entry::Replay(Batch { is_corrected: true, .. }) = entry {
             record = record.header(journal::CORRECTED_HEADER, "true");
+        }
+        if let Entry::Replay(Batch { checked, .. }) = entry
+            && !checked.ends.is_empty()
+        {
+            record = record.header(CHECKED_HEADER, checked.to_string());
         }
         if let Some(stored) = self.stored.take() {
             record = record.header(journal::STORED_HEADER, stored.to_string());
