@@ -293,7 +293,8 @@ fn from_level_15_a_group_remembers_in_which_topic_its_offsets_were_deleted() {
         }
         let change =
             |change| group::Command::Queue(Box::new(QueueCommand { now_ms: 5, topics: Some(view(1, 1, "t")), change }));
-        let claimed = apply(&mut shard, change(queue::Change::Claim { group: reader(), key: KEY, start: Offset::new(0) }));
+        let claimed =
+            apply(&mut shard, change(queue::Change::Claim { group: reader(), key: KEY, start: Offset::new(0) }));
         let group::Outcome::Queue(queue::Reply::Claimed(claimed)) = claimed else { panic!("{claimed:?}") };
         let _ = apply(&mut shard, change(queue::Change::DeleteOffsets { group: reader(), topics: vec![KEY.topic] }));
 

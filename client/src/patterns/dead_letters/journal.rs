@@ -94,7 +94,16 @@ pub(super) struct Batch {
 impl Batch {
     /// A batch with the parts that an entry's text has.
     pub(super) fn new(of: TopicId, partition: u32, letters: Ranges, to: String) -> Self {
-        Self { of, partition, letters, to, to_id: None, partitions: None, is_corrected: false, checked: Checked::default() }
+        Self {
+            of,
+            partition,
+            letters,
+            to,
+            to_id: None,
+            partitions: None,
+            is_corrected: false,
+            checked: Checked::default(),
+        }
     }
 
     /// The part of the batch whose dead letters are in `topic`, if any. The offsets of dead letters that a restore has

@@ -73,7 +73,9 @@ pub(super) async fn find(
     for ((topic, is_origin), candidates) in by_topic {
         let Some(id) = id_if_compacted(cluster, topic).await? else { continue };
         // An empty partition is not read below, but the replay must be able to see what arrives there.
-        if target.reaches_all_groups() && !Rights::fetch(cluster).await?.has(Permission::Subscribe(topic.to_owned())).await? {
+        if target.reaches_all_groups()
+            && !Rights::fetch(cluster).await?.has(Permission::Subscribe(topic.to_owned())).await?
+        {
             omitted.extend(candidates.iter().map(|candidate| (candidate.position, Omission::Unreadable)));
             continue;
         }

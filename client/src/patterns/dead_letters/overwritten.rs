@@ -70,7 +70,8 @@ impl Overwrites<'_> {
                 return Ok(repaired);
             }
 
-            let records = Vec::from_iter(found.iter().map(|it| format!("{}/{}/{}", self.topic, it.partition(), it.offset())));
+            let records =
+                Vec::from_iter(found.iter().map(|it| format!("{}/{}/{}", self.topic, it.partition(), it.offset())));
             if rounds == ROUNDS_MAX {
                 return Err(DeadLetterError::Overwritten { records, cause: "their keys keep changing".to_owned() });
             }
@@ -89,7 +90,9 @@ impl Overwrites<'_> {
             return Ok(found);
         }
 
-        let keys = BTreeSet::from_iter(self.letters.iter().filter_map(|it| it.original_key()).map(|key| key_hash(key)));
+        let keys = BTreeSet::from_iter(
+            self.letters.iter().filter_map(DeadLetterRecord::original_key).map(|key| key_hash(key)),
+        );
         let positions: BTreeSet<Position> = self.letters.iter().map(DeadLetterRecord::position).collect();
         for stored in settled_spans(self.cluster, self.topic, partitions).await? {
             let Some(end) = self.checked.end_of(stored.partition) else { continue };
@@ -97,7 +100,9 @@ impl Overwrites<'_> {
             let mut scan = Scan::new(self.cluster, self.topic, (unchecked.from < unchecked.to).then_some(unchecked));
             let mut by_key: BTreeMap<u128, Newest> = BTreeMap::new();
             while let Some(record) = scan.next().await? {
-                let Some(key) = record.key().map(|key| key_hash(key)).filter(|key| keys.contains(key)) else { continue };
+                let Some(key) = record.key().map(|key| key_hash(key)).filter(|key| keys.contains(key)) else {
+                    continue;
+                };
                 let copied = number_in::<u64>(&record, COPY_HEADER);
                 if copied.is_none() && !self.has_replayed(&record, &positions) {
                     by_key.insert(key, Newest { record: record.detached(), is_overwritten: false });

@@ -323,8 +323,10 @@ impl<'a> Replay<'a> {
         }
 
         let interrupted = Interrupted { entry, counts: &counts };
-        let mut missing =
-            interrupted.missing(&producer, letters.clone()).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
+        let mut missing = interrupted
+            .missing(&producer, letters.clone())
+            .await
+            .map_err(|error| fenced_or(error, &self.dead.topic))?;
         // The interrupted replay is fenced now, and may not have looked behind the records that it has stored.
         self.repair(entry, &batch.to, &letters, &batch.checked).await?;
         let obsolete =

@@ -247,7 +247,9 @@ async fn a_dead_letter_whose_record_may_have_succeeded_since_needs_all() -> anyh
     // A dead letter of 0.7.0 has neither its topic's id nor a claim.
     let old_letter = |group: &'static str| {
         let metadata = [("group", group), ("topic", "orders"), ("partition", "0"), ("offset", "0")];
-        metadata.into_iter().fold(Record::new("paid"), |letter, (name, value)| letter.header(format!("busbar-dlq-{name}"), value))
+        metadata
+            .into_iter()
+            .fold(Record::new("paid"), |letter, (name, value)| letter.header(format!("busbar-dlq-{name}"), value))
     };
     let pending = |group: &str| DeadLetterFilter::pending().of_group(group);
     publish(&client, "orders.dlq", vec![old_letter("mail"), old_letter("audit")]).await?;

@@ -284,13 +284,14 @@ impl Catalog {
             });
             new.saturating_sub(old)
         };
-        let handed_down: u64 = self.topics.with_inheritors(owner.id).iter().skip(1).map(&added_to).sum();
+        let handed_down: u64 = self.topics.with_inheritors(owner.id).iter().skip(1).map(added_to).sum();
         if handed_down == 0 {
             return Ok(());
         }
 
         let added = handed_down + added_to(&owner.id);
-        let checked = Load::new(self, self.nodes.eligible(&[])).check_room(&owner.name, added, node_replicas_max, Room::Limit);
+        let checked =
+            Load::new(self, self.nodes.eligible(&[])).check_room(&owner.name, added, node_replicas_max, Room::Limit);
         checked.map_err(|refusal| {
             let message = format!("with the topics that it owns, {}", refusal.message);
             Refusal::new(refusal.reason, message)
