@@ -178,7 +178,7 @@ impl ReplayCheck {
         Ok(false)
     }
 
-    /// The dead letters whose key has got a record in `topic` since they were checked, and how far the others are checked
+    /// The dead letters whose key has got a record in `topic` since their check, and how far the others are checked
     /// now.
     pub(super) async fn overtaken(
         &self,

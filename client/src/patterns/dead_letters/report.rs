@@ -55,7 +55,7 @@ pub struct ReplayReport {
     /// After a replay to a topic: the groups that get records which they had not given up. It has only the groups that
     /// the caller may see.
     pub other_groups: BTreeSet<String>,
-    /// Who else gets the records, who does not get them yet, and which records the replay has stored again, for people. A
+    /// Who else gets the records, who does not get them yet, and which records were stored again, for people. A
     /// replay also logs these sentences.
     pub warnings: Vec<String>,
     /// Where the dead-letter topic's partitions ended, for [`DeadLetterFilter::before`](crate::DeadLetterFilter::before).

@@ -26,7 +26,7 @@ impl Passes {
         let mut from_creation = BTreeSet::new();
         for (key, position) in group.partitions().range(key(0)..=key(u32::MAX)) {
             let mut passes = position.passes.clone();
-            // After a deletion of the group or its offsets, it may have read any record again, unless a reset came first.
+            // A deletion of the group or its offsets may repeat any record, unless a reset came before the first read.
             let claim = group.claim_at_start(topic);
             if claim.get() > 0 && passes.first().is_none_or(|first| first.claim > claim) {
                 let [start, end] = [0, u64::MAX].map(|offset| (Offset::new(offset), Bytes::new()));
