@@ -145,7 +145,7 @@ enum Command {
     ///
     /// If the renewals stop, as in an outage or after SIGSTOP, the command gets SIGTERM, and SIGKILL a tenth of the lease
     /// later, before anybody can take over. If `busbar lock` dies, it gets SIGKILL at once. If the lock is deleted, it
-    /// gets SIGKILL only at the next renewal, so another holder may have started by then. The exit code is 1 unless the
+    /// gets SIGKILL at the next renewal, and others wait for its end or for the lease. The exit code is 1 unless the
     /// whole command ran under the lock.
     ///
     /// The command runs in a session of its own, so it can't open /dev/tty. Outside Linux, only its process

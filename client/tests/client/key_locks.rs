@@ -194,19 +194,57 @@ async fn a_drop_or_a_cancellation_at_any_point_frees_the_lock() -> anyhow::Resul
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deleted_lock_is_lost_and_its_release_spares_the_next_holder() -> anyhow::Result<()> {
-    let (_broker, keys) = locks().await?;
+async fn the_next_holder_of_a_deleted_lock_waits_for_the_release() -> anyhow::Result<()> {
+    let broker = TestBroker::start();
+    let client = broker.client().await;
+    client.ensure_topic("locks", TopicOptions { partitions: 7, ..TopicOptions::store() }).await?;
+    let keys = client.keys("locks");
     for awaits_loss in [true, false] {
         let first = acquire(&keys).await?;
-        keys.publish_if([Record::tombstone("l")], []).await?;
-        let second = acquire(&keys).await?;
+        keys.delete("l").await?;
+        let second = tokio::spawn(keys.lock("l").acquire());
 
         if awaits_loss {
             within(4 * SECOND, "the loss", first.lost()).await;
         }
+        sleep(SECOND).await;
+        assert!(!second.is_finished(), "two holders overlap");
         assert!(matches!(first.release().await, Err(LockError::Taken)));
-        second.release().await?;
+        within(SECOND, "the next holder", second).await??.release().await?;
     }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_lock_is_taken_over_after_its_holders_lease() -> anyhow::Result<()> {
+    let (_broker, keys) = locks().await?;
+    let first = keys.lock("l").lease(60 * SECOND).acquire().await?;
+    keys.delete("l").await?;
+
+    let start = Instant::now();
+    let second = acquire(&keys).await?;
+    assert_eq!(start.elapsed().as_secs(), 60);
+    assert!(matches!(first.release().await, Err(LockError::Taken)));
+
+    // The late release has left the second holder's shadow alone.
+    keys.delete("l").await?;
+    assert!(timeout(LEASE / 2, keys.lock("l").acquire()).await.is_err());
+    assert!(!second.is_held());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleting_the_shadow_too_frees_a_lock_at_once() -> anyhow::Result<()> {
+    let broker = TestBroker::start();
+    let client = broker.client().await;
+    client.ensure_topic("locks", TopicOptions { partitions: 1, ..TopicOptions::store() }).await?;
+    let keys = client.keys("locks");
+    let _first = keys.lock("l").lease(HOUR).acquire().await?;
+    keys.delete("l").await?;
+    keys.delete("busbar-lock-shadow/0/l").await?;
+
+    within(SECOND, "the next holder", keys.lock("l").acquire()).await?.release().await?;
+    assert_eq!(keys.version("busbar-lock-shadow/0/l").await?, None);
     Ok(())
 }
 

@@ -42,8 +42,13 @@ async fn takes_turns(cluster: &ProcessCluster) -> anyhow::Result<()> {
 }
 
 async fn stops_at_a_loss(cluster: &ProcessCluster) -> anyhow::Result<()> {
-    let holder = hold(cluster, "lost", "trap '' TERM").await?;
+    let dir = tempfile::tempdir()?;
+    let pid = dir.path().join("pid").display().to_string();
+    let holder = hold(cluster, "lost", &format!("trap '' TERM; echo $$ >{pid}")).await?;
     cluster.client().await?.keys("busbar-locks").publish_if([Record::tombstone("lost")], []).await?;
+    let next = start(cluster, &["lost"], &format!("! kill -0 $(cat {pid})"))?.wait().await?;
+    ensure!(next.code == Some(0), "the command of a deleted lock runs beside the next holder: {next:?}");
+
     let stopped = holder.wait().await?;
     ensure!(stopped.code == Some(1), "after the loss: {stopped:?}");
     ensure!(stopped.stderr.contains("lost the lock \"lost\""), "{}", stopped.stderr);

@@ -109,7 +109,8 @@ async fn hold(args: Args) -> anyhow::Result<ExitCode> {
 
     let (ending, valid_until) = supervised?;
     // A takeover comes only after the validity, and so after a command that has ended in time. An earlier change of the
-    // key is a deletion, which may have come while the command ran.
+    // key is a deletion, which may have come while the command ran. If the release can't tell, the code is still true,
+    // because the lock's shadow has kept others out for as long as the record would have.
     let is_valid = valid_until.is_some_and(|until| Instant::now() < until);
     let was_deleted = is_valid && released.as_ref().is_err_and(is_free);
     match ending {
@@ -187,7 +188,8 @@ async fn supervise(args: &Args, lock: &Lock, signals: &mut Relay) -> anyhow::Res
     Ok((command.finish(ending).await, valid_until))
 }
 
-/// Whether the error shows that the holder's record is gone, so that the next holder may be running already.
+/// Whether the error shows that the holder's record is gone, so that the next holder may be running already: the shadow
+/// may be gone too, and release 0.7.0 does not read it.
 fn is_free(error: &LockError) -> bool {
     match error {
         LockError::Key(error) => error.reason() == Some(Reason::UnknownTopic),

@@ -6,7 +6,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{LockBuilder, LockError, lease::Lease};
+use super::{LockBuilder, LockError, lease::Lease, shadow};
 use crate::{
     Record,
     keys::{Condition, KeyError, Keys, Version},
@@ -72,11 +72,14 @@ impl Holder {
         if matches!(status.send_replace(Status::Lost(loss.clone())), Status::Held { .. }) {
             tracing::warn!(topic = self.keys.topic(), error = %loss, "a lock is lost");
         }
-        let may_be_stored = !matches!(loss, LockError::Taken);
-        let _ = outcome.send(Err(loss));
-        if may_be_stored {
-            // An earlier release would cut short the time that the application has to stop its work.
-            let _ = dropped.await;
+        // An earlier release would cut short the time that the application has to stop its work.
+        let _ = dropped.await;
+        if matches!(loss, LockError::Taken) {
+            // The outcome comes last, because the process may exit once it has that.
+            self.remove_shadow().await;
+            let _ = outcome.send(Err(loss));
+        } else {
+            let _ = outcome.send(Err(loss));
             // The loss is reported, and a failure only makes the next contender wait for the lease.
             let _ = self.release().await;
         }
@@ -112,10 +115,20 @@ impl Holder {
         let deadline = self.now() + self.keys.topics.cluster.request_timeout;
         match self.write(Record::tombstone(self.name.clone()), deadline).await {
             Ok(_) => Ok(()),
-            // The change that the last attempt met was probably the tombstone of an earlier one.
-            Err(LockError::Taken) if self.is_uncertain => Ok(()),
+            Err(LockError::Taken) => {
+                let was_deleted = self.remove_shadow().await;
+                // The change that the last attempt met was probably the tombstone of an earlier one.
+                if self.is_uncertain && !was_deleted { Ok(()) } else { Err(LockError::Taken) }
+            }
             Err(error) => Err(error),
         }
+    }
+
+    /// Frees a lock whose key was deleted. Returns whether the shadow was still this holder's. A failure only makes the
+    /// next contender wait for the lease.
+    async fn remove_shadow(&self) -> bool {
+        let Ok(key) = shadow::key_of(&self.keys, &self.name).await else { return false };
+        self.keys.delete(key).if_version(self.lease.token.map(shadow::version_of)).await.is_ok()
     }
 
     /// Replaces this holder's record. Returns a time before the stored record was sent.
@@ -144,7 +157,13 @@ impl Holder {
 
     /// Returns false if an earlier renewal turns out to be stored, and the write must be repeated on top of it.
     async fn attempt(&mut self, record: Record) -> Result<bool, LockError> {
-        match self.keys.publish_if([record], [Condition::at(self.name.clone(), self.version)]).await {
+        let mut records = Vec::with_capacity(2);
+        if record.tombstone {
+            records.push(Record::tombstone(shadow::key_of(&self.keys, &self.name).await?));
+        }
+        records.push(record);
+
+        match self.keys.publish_if(records, [Condition::at(self.name.clone(), self.version)]).await {
             Ok(version) => {
                 self.version = version;
                 return Ok(true);

@@ -28,7 +28,7 @@ const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(3);
 pub(super) struct Lease {
     /// How long a contender must see the record before it takes over.
     pub(super) duration: Duration,
-    /// The version of the holder's claim; `None` in the claim itself.
+    /// The version of the holder's claim; `None` in the claim itself, and in its shadow.
     pub(super) token: Option<Version>,
 }
 

@@ -1,4 +1,4 @@
-//! A lock with a lease, kept in one key. Every change of the key is conditional, and no two clocks are compared.
+//! A lock with a lease, kept in one key and its `shadow`. Every change is conditional, and no two clocks are compared.
 //!
 //! ```text
 //!  holder      claim   renew   renew (sent)                     lost
@@ -17,6 +17,7 @@
 mod holder;
 mod lease;
 mod observer;
+mod shadow;
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -33,7 +34,7 @@ use self::{
     holder::{Holder, Status},
     lease::Lease,
 };
-use super::{Condition, KeyError, Keys, Version};
+use super::{Condition, KeyError, KeyRecord, Keys, Version};
 use crate::{env::Env, error::ClientError, runtime::task::Kind};
 
 /// The pauses between a contender's reads. Up to as much again is added at random.
@@ -115,6 +116,24 @@ impl Sighting {
     }
 }
 
+/// What a contender must replace.
+enum Obstacle {
+    /// The lock's record.
+    Record(KeyRecord),
+    /// The lock's key is absent. With a shadow, it was deleted and not released.
+    Absent { shadow: Option<KeyRecord> },
+}
+
+impl Obstacle {
+    /// The record whose lease must pass.
+    fn record(&self) -> Option<&KeyRecord> {
+        match self {
+            Self::Record(record) => Some(record),
+            Self::Absent { shadow } => shadow.as_ref(),
+        }
+    }
+}
+
 /// The result of one look at the lock.
 enum Step {
     Acquired(Lock),
@@ -125,8 +144,10 @@ enum Step {
 }
 
 impl Keys {
-    /// The lock with this name, which is a key of the topic. Use a compacted topic without a retention: whatever removes
-    /// the key frees the lock at once, and its holder learns that only at its next renewal.
+    /// The lock with this name, which is a key of the topic. If the key is deleted, the holder loses the lock at its
+    /// next renewal, and others wait for its release or its lease. They go by a second key, `busbar-lock-shadow/N/NAME`.
+    ///
+    /// Use a compacted topic without a retention, because whatever removes both keys frees the lock at once.
     pub fn lock(&self, name: impl AsRef<[u8]>) -> LockBuilder {
         let name = Bytes::copy_from_slice(name.as_ref());
         LockBuilder { keys: self.clone(), name, value: String::new(), lease: lease::DEFAULT }
@@ -208,14 +229,15 @@ impl LockBuilder {
 
     /// Reads the lock, and takes it if it is free or its lease has passed.
     async fn step(&self, sighting: &mut Option<Sighting>, waits: bool) -> Result<Step, LockError> {
-        let record = self.keys.get(&self.name).await?;
+        let obstacle = self.obstacle().await?;
+        let record = obstacle.record();
         let now = self.keys.topics.cluster.env.now();
-        let version = record.as_ref().map(|record| record.version());
+        let version = record.map(KeyRecord::version);
         let has_changed = sighting.is_some_and(|seen| seen.version != version);
         let seen = Sighting::after(*sighting, version, now);
         *sighting = Some(seen);
 
-        let lease = record.as_ref().map(Lease::of).transpose()?;
+        let lease = record.map(Lease::of).transpose()?;
         // A release counts too, or a caller that does not wait would repeat the work of a holder that is quick.
         if has_changed && !waits {
             return Ok(Step::Held);
@@ -224,17 +246,42 @@ impl LockBuilder {
             return Ok(Step::Undecided);
         }
 
-        match self.take(version).await {
+        match self.take(&obstacle).await {
             Ok(lock) => Ok(Step::Acquired(lock)),
             Err(LockError::Taken | LockError::Key(KeyError::Mismatch { .. })) => Ok(Step::Held),
             Err(error) => Err(error),
         }
     }
 
-    /// Stores a claim in place of `version`, and waits for its first renewal.
-    async fn take(&self, version: Option<Version>) -> Result<Lock, LockError> {
+    async fn obstacle(&self) -> Result<Obstacle, KeyError> {
+        if let Some(record) = self.keys.get(&self.name).await? {
+            return Ok(Obstacle::Record(record));
+        }
+        let shadow_key = shadow::key_of(&self.keys, &self.name).await?;
+        let shadow = self.keys.get(shadow_key).await?;
+
+        // The shadow may belong to a claim that came after the first read, and whose holder still renews.
+        if shadow.is_some()
+            && let Some(record) = self.keys.get(&self.name).await?
+        {
+            return Ok(Obstacle::Record(record));
+        }
+        Ok(Obstacle::Absent { shadow })
+    }
+
+    /// Stores a claim in place of `obstacle`, and waits for its first renewal.
+    async fn take(&self, obstacle: &Obstacle) -> Result<Lock, LockError> {
+        let shadow_key = shadow::key_of(&self.keys, &self.name).await?;
+        let version = obstacle.record().map(KeyRecord::version);
+        let conditions = match obstacle {
+            Obstacle::Record(_) => vec![Condition::at(self.name.clone(), version)],
+            Obstacle::Absent { .. } => {
+                vec![Condition::absent(self.name.clone()), Condition::at(shadow_key.clone(), version)]
+            }
+        };
+        let shadow = Lease { duration: self.lease, token: None }.to_record(shadow_key, "");
         let claim = Lease::CLAIM.to_record(self.name.clone(), "");
-        let token = self.keys.publish_if([claim], [Condition::at(self.name.clone(), version)]).await?;
+        let token = self.keys.publish_if([shadow, claim], conditions).await?;
 
         let cluster = &self.keys.topics.cluster;
         let (report, status) = watch::channel(Status::Claimed);
