@@ -198,7 +198,8 @@ impl Intake {
         let waited: u64 = request.query.ranges.iter().map(|range| range.waiting).sum();
 
         self.has_changed = true;
-        let estimate = self.ranges.truncate(request.log_start);
+        // A split range has only a share of the count, which may be 0 although its records wait.
+        let estimate = self.ranges.truncate(request.log_start).max(waited);
         let lost = page.waiting.map_or(estimate, |waiting| waited.saturating_sub(waiting));
         Some((lost.min(offsets.end.distance_from(start)), offsets))
     }

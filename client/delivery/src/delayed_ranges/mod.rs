@@ -122,7 +122,7 @@ impl DelayedRanges {
         self.add(record);
     }
 
-    /// Drops the offsets below `log_start`. Returns the most records that waited there.
+    /// Drops the offsets below `log_start`. Returns the most records that waited there, unless a range was split.
     pub fn truncate(&mut self, log_start: Offset) -> u64 {
         let lost = self.ranges.iter().map(|range| range.waiting_within(Offset::ZERO, log_start)).sum();
         self.ranges.retain(|range| range.end > log_start);

@@ -119,6 +119,22 @@ fn retention_within_a_range_loses_only_the_records_that_waited_there() {
 }
 
 #[test]
+fn a_loss_in_a_split_range_is_counted_while_the_index_is_behind() {
+    let mut queue = Fixture::scheduled([1_000, 1, 1, 1, 1, 1, 1, 1, 1, 500]);
+    assert_eq!(queue.run_after(SECOND).len(), 8);
+
+    // The page splits the range at the index's end, and the first part's share of the count is 0.
+    queue.indexed_end = Offset::new(2);
+    assert!(queue.run_after(500 * SECOND).is_empty());
+    queue.log_start = Offset::new(1);
+    assert!(queue.run_after(10 * SECOND).is_empty());
+    assert_eq!(queue.partition.backlog.totals.dropped, 1);
+
+    queue.indexed_end = Offset::new(10);
+    assert_eq!(queue.run_after(1_000 * SECOND), [9]);
+}
+
+#[test]
 fn a_due_record_gets_room_in_a_small_window_beside_a_backlog() {
     let mut queue = Fixture::scheduled([1]);
     queue.settings.window = Some(2);
