@@ -1,7 +1,10 @@
 //! After the faults, work must go on: the operator's last action ends, each topic takes records, and each group
 //! finishes its records at a fair pace. Then the model judges the history.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use busbar_client::GroupProgress;
 use tokio::{
@@ -91,6 +94,7 @@ impl Operations {
     async fn await_groups(&self, operator: &Operator) -> Vec<Finding> {
         let work = |group: Group| self.shared.lock().model.work_of(group);
         let mut periods = BTreeMap::from(GROUPS.map(|group| (group, (Instant::now(), work(group)))));
+        let mut deferred = BTreeSet::new();
         let mut findings = Vec::new();
         loop {
             let before = GROUPS.map(work);
@@ -109,6 +113,12 @@ impl Operations {
                 if unfinished.is_empty() || handled >= PACE_RECORDS {
                     periods.insert(group, (Instant::now(), work(group)));
                 } else if began.elapsed() >= PACE_PERIOD {
+                    // A dead letter may have been stored after the reading of its topic began, so the next reading
+                    // decides. Only once, or a lost dead letter would never be reported.
+                    let lacks_only_letters = self.shared.lock().model.lacks_only_letters(group);
+                    if lacks_only_letters && deferred.insert(group) {
+                        continue;
+                    }
                     let mut finding = self.finding("unfinished", group, &unfinished);
                     let lags = lags(operator, group).await;
                     finding.text += &format!("\n  it has handled {handled} in {PACE_PERIOD:?}; its lags: {lags}");

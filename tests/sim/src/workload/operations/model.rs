@@ -181,6 +181,14 @@ impl Model {
         self.acknowledged().filter(|record| !has_ended(*record)).collect()
     }
 
+    /// Whether each unfinished record of the group was rejected, and no dead letter of it was read.
+    pub(super) fn lacks_only_letters(&self, group: Group) -> bool {
+        self.unfinished(group).into_iter().all(|record| {
+            let is_rejected = self.handlings_of(group, record).any(|handling| handling.ending == Ending::Rejected);
+            is_rejected && self.letters_of(group, record) == 0
+        })
+    }
+
     /// The acknowledged records that the group has handled too often. Each dead letter may be replayed once.
     pub(super) fn repeated(&self, group: Group) -> Vec<RecordId> {
         let is_repeated = |record: RecordId| {
@@ -278,6 +286,22 @@ mod tests {
 
         model.excuse(Excuse::new(Effect::LossOfReplays, LOG));
         assert_eq!(model.unfinished(GROUP), [2]);
+    }
+
+    #[test]
+    fn a_later_reading_can_end_only_a_rejected_record_without_a_dead_letter() {
+        let mut model = three_records();
+        handle(&mut model, 0, Ending::Committed);
+        handle(&mut model, 1, Ending::Rejected);
+        assert!(!model.lacks_only_letters(GROUP), "record 2 was never handled");
+
+        handle(&mut model, 2, Ending::Rejected);
+        model.read_letters(vec![letter(1, true)]);
+        assert!(model.lacks_only_letters(GROUP));
+        assert_eq!(model.unfinished(GROUP), [2]);
+
+        model.read_letters(vec![letter(1, false)]);
+        assert!(!model.lacks_only_letters(GROUP), "the replay of record 1 was never handled");
     }
 
     #[test]
