@@ -21,6 +21,7 @@ const OPS: &[&str] = &[
     "busbar/ops/v1/canaries.proto",
     "busbar/ops/v1/deliveries.proto",
     "busbar/ops/v1/diagnostics.proto",
+    "busbar/ops/v1/erasures.proto",
     "busbar/ops/v1/group_offsets.proto",
     "busbar/ops/v1/kafka_groups.proto",
     "busbar/ops/v1/placement.proto",

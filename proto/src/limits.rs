@@ -114,7 +114,26 @@ pub const COMMIT_BYTES_MAX: usize = 8 << 20;
 pub const LARGE_SHARD_BYTES_MAX: usize = 120 << 20;
 /// Bytes of a consumer group shard's whole state, when log entries from below feature level 5 are applied.
 pub const SHARD_BYTES_MAX: usize = 12 << 20;
+/// Keys of one erasure.
+pub const ERASE_KEYS_MAX: usize = 10_000;
+/// Bytes of all keys of one erasure.
+pub const ERASE_KEY_BYTES_MAX: usize = 1 << 20;
+/// Ranges of offsets of one erasure, with those of its records' copies.
+pub const ERASE_RANGES_MAX: usize = 4_096;
+/// Records that one erasure names by offset in topics with compaction or a key index.
+pub const ERASE_KEYED_RECORDS_MAX: usize = 1_000;
+/// Open erasures of a cluster. Each topic may also have one that the cluster has started by itself.
+pub const OPEN_ERASURES_MAX: usize = 32;
+/// Key tags, ranges and partition rules of all erasures together.
+pub const ERASURE_ITEMS_MAX: usize = 50_000;
+/// Receipts of erasures that a cluster keeps.
+pub const ERASURE_RECEIPTS_MAX: usize = 1_000;
+/// How long a closed erasure keeps its rule, in milliseconds, unless newer ones need the room.
+pub const ERASURE_RULE_MS: i64 = 30 * 24 * 60 * 60 * 1_000;
+/// Places in a topic where a key's history lacks an erased record. With more, all its histories count as truncated.
+pub const BROKEN_HISTORIES_MAX: usize = 1_024;
 
+const _: () = assert!(ERASE_KEYS_MAX + ERASE_RANGES_MAX < REQUEST_ELEMENTS_MAX);
 const _: () = assert!(GROUP_PARTITIONS_MAX < REQUEST_ELEMENTS_MAX);
 const _: () = assert!(REREAD_RECORDS_MAX < REQUEST_ELEMENTS_MAX);
 const _: () = assert!(COMMIT_BYTES_MAX < ENTRY_BYTES_MAX);

@@ -156,6 +156,8 @@ bugs! {
     TrustPartialDueIndex = "trust-partial-due-index",
     /// The groups of a topic that comes back from the trash have lost their progress in it.
     UndeleteForgetsProgress = "undelete-forgets-progress",
+    /// A replica reports an erasure as done, and keeps the records.
+    SkipErasure = "skip-erasure",
 }
 
 static HAS_SMALL_BOUNDS: AtomicBool = AtomicBool::new(false);

@@ -11,7 +11,7 @@ use std::{
 use busbar_machine::partition::{
     EntryHead, Slot,
     compaction::growth_max,
-    erasure::{ErasureError, erase_in_entry, may_have_deleted},
+    erasure::{ErasureError, Unwanted, erase_in_entry, may_have_deleted},
     sections_of,
 };
 use busbar_proto::{LogIndex, Offset, limits::RECORDS_BYTES_MAX};
@@ -76,7 +76,7 @@ impl PartlyDeleted {
             let section = sections_of(&head).into_iter().flatten().find(|(owner, _)| *owner == slot);
             let Some((_, EntryHead::Batches { batches, .. })) = section else { continue };
 
-            if batches.iter().any(|batch| may_have_deleted(batch, log_start)) {
+            if batches.iter().any(|batch| may_have_deleted(batch, &Unwanted::below(log_start))) {
                 self.add_unless_erased(set, index, slot, log_start).await?;
             }
 
@@ -101,7 +101,12 @@ impl PartlyDeleted {
         let trial = set.opener().unpacker().run(RECORDS_BYTES_MAX, move || {
             let (_, sections) = entry::open(&stored.head, &stored.body)?;
             let section = sections.iter().find(|section| section.slot == slot)?;
-            Some(erase_in_entry(&section.head, &section.body, log_start, &mut growth_max(stored.body.len())))
+            Some(erase_in_entry(
+                &section.head,
+                &section.body,
+                &Unwanted::below(log_start),
+                &mut growth_max(stored.body.len()),
+            ))
         });
 
         match trial.await {
@@ -170,7 +175,7 @@ fn erase_in_sections(sections: Vec<&mut OpenSection>, body_bytes: usize, log_sta
 
     for section in sections {
         let Some(&log_start) = log_starts.get(&section.slot) else { continue };
-        let erased = erase_in_entry(&section.head, &section.body, log_start, &mut spare_bytes);
+        let erased = erase_in_entry(&section.head, &section.body, &Unwanted::below(log_start), &mut spare_bytes);
         if let Some((head, body)) = erased.replacement {
             section.head = head;
             section.body = body;

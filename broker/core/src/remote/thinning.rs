@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use busbar_machine::{
     partition::{
         compaction::growth_max,
-        erasure::{erase_in_batch, may_have_deleted},
+        erasure::{Thinned, Unwanted, erase_in_batch, may_have_deleted},
     },
     remote::LoggedBatch,
 };
@@ -28,17 +28,18 @@ pub(crate) async fn without_deleted(
     log_start: Offset,
 ) -> Option<LoggedBatch> {
     let summary = logged.summary;
-    if !may_have_deleted(&summary, log_start) {
+    let unwanted = Unwanted::below(log_start);
+    if !may_have_deleted(&summary, &unwanted) {
         return Some(logged);
     }
 
     let batch = logged.batch.clone();
-    let thin = move || erase_in_batch(&summary, &batch, log_start, growth_max(batch.len()));
+    let thin = move || erase_in_batch(&summary, &batch, &unwanted, growth_max(batch.len()));
     let error = match unpacker.run(limit_for(&logged.batch), thin).await {
         // The batch needs no change.
         Ok(Ok(None)) => return Some(logged),
-        Ok(Ok(Some(batch))) if batch.is_empty() => return None,
-        Ok(Ok(Some(batch))) => {
+        Ok(Ok(Some(Thinned { batch, .. }))) if batch.is_empty() => return None,
+        Ok(Ok(Some(Thinned { batch, .. }))) => {
             let summary = summary.thinned(batch.len() as u32);
             return Some(LoggedBatch { summary, batch, digest: Bytes::new(), keys: Bytes::new(), ..logged });
         }

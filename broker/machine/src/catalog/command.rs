@@ -259,6 +259,8 @@ pub enum Command {
     Relation(super::RelationCommand),
     /// Changes the cluster's standing in its bucket.
     Bucket(super::BucketCommand),
+    /// Starts or advances an erasure. Needs feature level 15.
+    Erasure(super::ErasureCommand),
     /// Allocates a block of producer ids.
     AllocateProducerIds {
         /// The size of the block.
@@ -287,7 +289,7 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
-            Self::Trash(_) => FeatureLevel::V15,
+            Self::Trash(_) | Self::Erasure(_) => FeatureLevel::V15,
             Self::DeleteTopicBy { .. } => FeatureLevel::V14,
             Self::RenameTopic(_) => FeatureLevel::V15,
             // These replace a dead node below the floor, so every release must be able to read them.

@@ -15,11 +15,12 @@
 //! | [`Restores`], [`DeletedTopics`] | the topics that come from a bucket, and those that are yet to leave it |
 //! | [`Ownership`], [`Ancestor`]s | the topics that a topic owns, and those that it was restored from |
 //! | [`BucketState`] | which history may write to the bucket |
+//! | [`Erasures`] | the records that must go, and who has reported that they are gone |
 //! | [`Users`], [`Acls`], [`Policies`] | what their names say |
 //!
-//! The methods of [`Catalog`] are in four files. This file has the accessors and dispatches commands, `rules` has what
-//! involves several parts, `restores` has restores and relations, and `snapshot` has the encoding. `load`, `drain`,
-//! `replica_counts` and `planner` read a catalog and choose replicas.
+//! The methods of [`Catalog`] are in several files. This file has the accessors and dispatches commands, `rules` has
+//! what involves several parts, `restores` has restores and relations, `erasures` has erasures, and `snapshot` has the
+//! encoding. `load`, `drain`, `replica_counts` and `planner` read a catalog and choose replicas.
 //!
 //! Invariants:
 //! - a rejected command changes nothing, and commands are idempotent;
@@ -34,6 +35,7 @@ mod command;
 mod deleted_topics;
 mod drain;
 mod entity_configs;
+mod erasures;
 mod feature_level;
 mod load;
 mod nodes;
@@ -79,6 +81,10 @@ pub use bucket::{BucketCommand, BucketState};
 pub use command::Command;
 pub use deleted_topics::{DeletedTopics, RestorableTopic};
 pub use entity_configs::{DEAD_LETTER_APPROVAL, Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
+pub use erasures::{
+    BucketReport, Erasure, ErasureCommand, ErasureId, ErasurePiece, ErasureStage, ErasureWait, Erasures, NodeReport,
+    REMAINDER_DETAIL_BYTES_MAX, REMAINDERS_MAX, Remainder, RemainderKind, Scan, Target,
+};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes, REPLICAS_DEFAULT};
 pub use outcome::Outcome;
@@ -128,6 +134,7 @@ pub struct Catalog {
     lineages: Lineages,
     deleted_topics: DeletedTopics,
     bucket: BucketState,
+    erasures: Erasures,
 }
 
 /// Distinguishes this cluster from others.
@@ -175,6 +182,7 @@ impl Catalog {
             lineages: Lineages::new(),
             deleted_topics: DeletedTopics::default(),
             bucket: BucketState::default(),
+            erasures: Erasures::default(),
         }
     }
 
@@ -353,6 +361,7 @@ impl Catalog {
             Command::ConfigureEntity(change) => self.configure_entity(change),
             Command::Restore(command) => self.apply_restore(command),
             Command::Bucket(command) => Ok(self.apply_to_bucket(command)),
+            Command::Erasure(command) => self.apply_erasure(command),
             Command::ForgetTopic(id) => Ok(self.forget_topic(id)),
             Command::Relation(command) => self.apply_relation(command),
             Command::Sweep(command) => Ok(self.sweep(command)),

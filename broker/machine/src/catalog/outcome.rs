@@ -119,7 +119,7 @@ pub enum Outcome {
     },
     /// The entity's configs are as requested.
     EntityConfigured,
-    /// The step of a restore, a deletion or a take-over is recorded, or is obsolete.
+    /// The step of a restore, a deletion, an erasure or a take-over is recorded, or is obsolete.
     Recorded,
     /// A block of producer ids is allocated to the proposer.
     ProducerIds {

@@ -318,6 +318,9 @@ impl Catalog {
         self.nodes.keep_only(survivor);
         self.placement.keep_only(survivor);
         self.topics.note_recovery(survivor, seed);
+        if self.feature_level >= FeatureLevel::V15 {
+            self.erasures.skip_ids(COUNTER_GAP);
+        }
         Ok(Changed(Outcome::Recovered))
     }
 

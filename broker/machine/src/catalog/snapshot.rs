@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Acls, BucketState, Catalog, Companions, DeletedTopics, EntityConfigs, FeatureLevel, Identity, Lineages,
+    Acls, BucketState, Catalog, Companions, DeletedTopics, EntityConfigs, Erasures, FeatureLevel, Identity, Lineages,
     NamedProducer, Node, Nodes, Owners, Ownership, PlacedSet, Placement, Policies, Producers, Rebalance,
     RestorableTopic, Restores, Topic, Topics, Trashed, Users,
 };
@@ -104,6 +104,8 @@ struct Snapshot {
     restorable_topics: BTreeMap<TopicId, RestorableTopic>,
     #[serde(default, skip_serializing_if = "BucketState::is_unused")]
     bucket: BucketState,
+    #[serde(default, skip_serializing_if = "Erasures::is_unused")]
+    erasures: Erasures,
 }
 
 impl Catalog {
@@ -149,6 +151,7 @@ impl Catalog {
             deleted_remote_topics: self.deleted_topics.versions.clone(),
             restorable_topics: self.deleted_topics.restorable.clone(),
             bucket,
+            erasures: self.erasures.clone(),
         })
     }
 
@@ -160,6 +163,7 @@ impl Catalog {
         let stored: Snapshot = from_json(WHAT, bytes)?;
         ensure(stored.users.is_valid(), "users at revision", stored.users.revision())?;
         ensure(stored.entity_configs.is_valid(), "entity configs", "out of order, or empty")?;
+        ensure(stored.erasures.is_valid(), "erasures at version", stored.erasures.version())?;
 
         let nodes = Nodes::restore(stored.next_node_id, stored.nodes, stored.removed_nodes)?;
         let mut topics = Topics::restore(stored.topics, stored.trash, stored.deleted_topics)?;
@@ -194,6 +198,7 @@ impl Catalog {
                 restorable: stored.restorable_topics,
             },
             bucket: stored.bucket,
+            erasures: stored.erasures,
         })
     }
 }

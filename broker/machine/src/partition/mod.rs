@@ -34,6 +34,7 @@ mod set;
 mod set_entry;
 mod slot_map;
 mod transactions;
+mod unwanted;
 
 pub use entry::{BatchKind, BatchSummary, EntryHead};
 pub use horizon::TombstoneHorizon;

@@ -8,9 +8,10 @@ use busbar_peer::{
     DescribeSeedResponse, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse,
     DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
     FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse,
-    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ProbeManifestRequest,
-    ProbeManifestResponse, ReadIndexRequest, ReadIndexResponse, ReadRecordTimesRequest, RecordTimes, ResetGroupCall,
-    SurveyRecordsRequest, SurveyRecordsResponse, TransactRequest, TransactResponse,
+    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, PrepareErasureRequest,
+    PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest, ReadIndexResponse,
+    ReadRecordTimesRequest, RecordTimes, ResetGroupCall, SurveyRecordsRequest, SurveyRecordsResponse, TransactRequest,
+    TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
     seed_server::{Seed, SeedServer},
 };
@@ -197,6 +198,14 @@ impl<H: PeerHooks> Peer for PeerService<H> {
     ) -> Result<Response<SurveyRecordsResponse>, Status> {
         self.check(request.get_ref().hello.as_ref())?;
         Ok(Response::new(self.hooks.survey_records(request.into_inner()).await?))
+    }
+
+    async fn prepare_erasure(
+        &self,
+        request: Request<PrepareErasureRequest>,
+    ) -> Result<Response<PrepareErasureResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.prepare_erasure(request.into_inner()).await?))
     }
 
     async fn list_groups(&self, request: Request<ListGroupsCall>) -> Result<Response<v1::ListGroupsResponse>, Status> {

@@ -7,7 +7,8 @@ use busbar_machine::{
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
     FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
-    ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes, SurveyRecordsRequest, SurveyRecordsResponse,
+    PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, RecordTime,
+    RecordTimes, SurveyRecordsRequest, SurveyRecordsResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
 use bytes::Bytes;
@@ -57,6 +58,10 @@ pub trait PeerHooks: Send + Sync + 'static {
         &self,
         request: SurveyRecordsRequest,
     ) -> BoxFuture<'static, Result<SurveyRecordsResponse, Refusal>>;
+    /// Takes one step of an erasure's request, in the partitions that this node leads.
+    fn prepare_erasure(&self, _: PrepareErasureRequest) -> BoxFuture<'static, Result<PrepareErasureResponse, Refusal>> {
+        Box::pin(async { Err(Refusal::new(busbar_proto::Reason::FailedPrecondition, "this node can't erase records")) })
+    }
     /// Lists the consumer groups of the shards that this node leads.
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.

@@ -21,9 +21,9 @@ use busbar_peer::{
     DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse, DropFormerRequest,
     FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest,
     GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
-    ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest, ReadRecordTimesRequest, RecordTime, RecordTimes,
-    ResetGroupCall, SurveyRecordsRequest, SurveyRecordsResponse, TransactRequest, peer_client::PeerClient,
-    seed_client::SeedClient,
+    PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest,
+    ReadRecordTimesRequest, RecordTime, RecordTimes, ResetGroupCall, SurveyRecordsRequest, SurveyRecordsResponse,
+    TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal,
@@ -419,6 +419,19 @@ impl RpcClient {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let request = SurveyRecordsRequest { hello: self.hello_to(callee), ..request };
         callee.call_within(limit, client.survey_records(request)).await
+    }
+
+    /// Has `callee` take one step of an erasure's request.
+    #[boxed]
+    pub async fn prepare_erasure(
+        &self,
+        callee: &Callee,
+        request: PrepareErasureRequest,
+        limit: Duration,
+    ) -> Result<PrepareErasureResponse, Refusal> {
+        let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
+        let request = PrepareErasureRequest { hello: self.hello_to(callee), ..request };
+        callee.call_within(limit, client.prepare_erasure(request)).await
     }
 
     /// Lists the consumer groups of the shards that `callee` leads.

@@ -408,6 +408,7 @@ impl Catalog {
         }
 
         self.lineages.remove(&id);
+        self.erasures.forget_histories(id);
         self.topics.forget_ownership(id);
         self.topics.companions.remove_owner(id);
 

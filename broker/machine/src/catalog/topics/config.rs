@@ -79,7 +79,7 @@ pub struct TopicConfig {
     /// means no.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeps_last_record: Option<bool>,
-    /// Whether compaction was ever turned off, from feature level 5.
+    /// Whether compaction was ever turned off, from feature level 5. An erasure or a restore that leaves gaps sets it too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub was_compacted: bool,
     /// Remote storage, from feature level 8.
@@ -156,7 +156,7 @@ impl TopicConfig {
         check_batch_bytes(bytes, MAX_BATCH_BYTES_MIN, most)
     }
 
-    /// Whether compaction may have removed records.
+    /// Whether compaction or an erasure may have removed records.
     pub fn may_have_gaps(&self) -> bool {
         self.cleanup.compacts() || self.was_compacted
     }

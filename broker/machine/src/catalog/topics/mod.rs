@@ -6,6 +6,7 @@
 mod changes;
 mod companions;
 mod config;
+mod erased;
 mod key_index;
 mod leftovers;
 mod ownership;
