@@ -4,7 +4,7 @@
 #[doc(no_inline)]
 pub use crate::{
     admin::{
-        Acls, Admin, Cleanup, ClusterTraffic, Durability, IssuedToken, Monitoring, NodePolicyStatus, Permission,
+        Acls, Admin, Cleanup, ClusterTraffic, Durability, Erase, IssuedToken, Monitoring, NodePolicyStatus, Permission,
         Placement, Policies, Restores, Retention, RunningPolicies, TopicChanges, TopicConfigs, TopicLineage,
         TopicOptions, Transactions, Users,
     },

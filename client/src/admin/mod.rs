@@ -1,11 +1,12 @@
 //! Administration of a cluster. [`Admin`] manages topics, nodes and groups, and creates the handles for placement,
 //! policies, users and other areas. Any node accepts a request and forwards changes itself. A change whose connection
-//! broke is never retried here, because it may have been applied; the error says so.
+//! broke is never retried here, because it may have been applied; the error says so. Only an erasure is, by its id.
 
 mod acls;
 mod canaries;
 pub(crate) mod coordinator;
 mod diagnostics;
+mod erasure;
 mod group_offsets;
 pub(crate) mod kafka_groups;
 mod lineage;
@@ -34,6 +35,7 @@ use futures::future::BoxFuture;
 pub use self::{
     acls::{Acls, Permission},
     diagnostics::{ClusterClients, Diagnostics},
+    erasure::Erase,
     lineage::TopicLineage,
     monitoring::Monitoring,
     placement::Placement,

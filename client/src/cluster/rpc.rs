@@ -87,6 +87,11 @@ rpcs! {
         inspect_record(ops::InspectRecordRequest) -> ops::InspectRecordResponse;
         list_scheduled(ops::ListScheduledRequest) -> ops::ListScheduledResponse;
     }
+    ops::erasures_client::ErasuresClient::new {
+        erase(ops::EraseRequest) -> ops::EraseResponse;
+        get_erasure(ops::GetErasureRequest) -> ops::ErasureReceipt;
+        list_erasures(ops::ListErasuresRequest) -> ops::ListErasuresResponse;
+    }
     ops::kafka_groups_client::KafkaGroupsClient::new {
         describe_kafka_groups(ops::DescribeKafkaGroupsRequest) -> ops::DescribeKafkaGroupsResponse;
     }

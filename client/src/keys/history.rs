@@ -56,7 +56,8 @@ pub struct HistoryPage {
     /// The key's version when the page was read, or `None` if the key was absent.
     pub current: Option<Version>,
     /// The partition's first offset. If it is above 0, retention or a trim may have removed records of the key. A
-    /// copy of a topic that had lost records reports at least 1.
+    /// copy of a topic that had lost records reports at least 1. A page with the record that follows an erased one
+    /// reports that record's offset.
     pub log_start: u64,
     /// Whether the topic is compacted, so that the history is at most the last record.
     pub is_compacted: bool,

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     admin::Admin,
     cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
-    consumer::{ConsumedRecord, ConsumerBuilder, OnLoss, StartAt},
+    consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, StartAt},
     error::ClientError,
     keys,
     patterns::dead_letters::find_replay,
@@ -168,7 +168,7 @@ impl RecordQuery {
 
         let read = crate::time::timeout(STEP_TIMEOUT, self.first_record()).await;
         match read.unwrap_or_else(|_| Err(format!("nothing arrived within {STEP_TIMEOUT:?}"))) {
-            Ok((record, _)) if record.offset() == self.offset => {
+            Ok((Some(record), _)) if record.offset() == self.offset => {
                 stored.timestamp_ms = Some(record.timestamp_ms());
                 stored.due_ms = Times::read(|name| record.header(name).map(AsRef::as_ref)).0.waits_until();
                 if let Some(topic_id) = with_timers.filter(|_| stored.due_ms.is_some()) {
@@ -196,13 +196,16 @@ impl RecordQuery {
         Ok(!keys::is_last(timer, version))
     }
 
-    /// The first record from the offset on, and how many records before that one retention has just removed.
-    async fn first_record(&self) -> Result<(ConsumedRecord, u64), String> {
+    /// The first record from the offset on, and how many records before that one retention has just removed. There is
+    /// none if the partition's last records are erased.
+    async fn first_record(&self) -> Result<(Option<ConsumedRecord>, u64), String> {
         let builder = ConsumerBuilder::new(self.cluster.clone(), self.topic.clone()).partitions([self.partition]);
         let builder = builder.from(StartAt::Offset(self.offset)).on_loss(OnLoss::Earliest).credit_bytes(1);
         let mut consumer = builder.build().await.map_err(|error| error.to_string())?;
-        let record = consumer.next().await.map_err(|error| error.to_string())?;
-        Ok((record.ok_or_else(|| ClientError::Closed.to_string())?, consumer.skipped()))
+        let has_passed =
+            |consumer: &Consumer| consumer.positions().get(&self.partition).is_some_and(|next| *next > self.offset);
+        let record = consumer.next_unless(has_passed).await.map_err(|error| error.to_string())?;
+        Ok((record, consumer.skipped()))
     }
 
     async fn ask_all(&self, record: &StoredRecord, unknown: &mut Vec<String>) -> Result<Vec<Answer>, ClientError> {

@@ -31,7 +31,7 @@ pub enum RecordPresence {
     NoSuchOffset,
     /// The offset is before the start of the log.
     RemovedByRetention,
-    /// The offset is within the log, and compaction has removed its record.
+    /// The offset is within the log, and compaction or an erasure has removed its record.
     RemovedByCompaction,
     /// The partition's leader did not respond.
     Unknown,

@@ -101,6 +101,33 @@ async fn a_record_is_decoded_once_and_the_cache_sees_other_writers() -> anyhow::
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_erased_record_truncates_a_history_until_the_next_tombstone() -> anyhow::Result<()> {
+    let read = |history: &[Job]| Ok::<_, UpdateError>((None, history.len()));
+    // The gap is on the only page, and then on the first of two.
+    for records in [5_u64, 1_005] {
+        let (cluster, keys) = start(Cleanup::Delete).await?;
+        keys.publish_if([Record::tombstone("k")], []).await?;
+        for _ in 0..records {
+            keys.put("k", "1").await?;
+        }
+        let erased = records - 1;
+        cluster.edit(0, |partition| partition.erased.insert(erased));
+
+        // The second round starts from the cached history.
+        for _ in 0..2 {
+            let refused = keys.update("k").run_returning(read).await;
+            assert!(matches!(refused, Err(UpdateError::Truncated { log_start }) if log_start == erased + 1), "{refused:?}");
+            assert_eq!(keys.update("k").accept_truncated_history().run_returning(read).await? as u64, records - 1);
+        }
+
+        keys.publish_if([Record::tombstone("k")], []).await?;
+        keys.put("k", "1").await?;
+        assert_eq!(keys.update("k").run_returning(read).await?, 1);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_error_is_not_returned_if_what_its_function_saw_is_never_stored() -> anyhow::Result<()> {
     let (cluster, keys) = start(Cleanup::Delete).await?;
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Deny));

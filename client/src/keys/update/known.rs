@@ -1,7 +1,8 @@
 //! What a client knows of a key's history, and how it learns the rest.
 //!
 //! Invariant: the stored records are those that a load from scratch would have returned at the time of the last load.
-//! The client's own records are therefore read back too, with the offsets and timestamps that the leader gave them.
+//! The client's own records are therefore read back too, with the offsets and timestamps that the leader gave them. Only
+//! an erasure among the known records goes unnoticed, like any erasure of what a client has already read.
 
 use std::any::Any;
 
@@ -82,9 +83,11 @@ impl KnownHistory {
         self.records[..self.stored].last().map(KeyRecord::version)
     }
 
-    /// The log start, if the history may lack its start.
+    /// The log start, if the history may lack its start or an erased record.
     pub(super) fn truncated_at(&self) -> Option<u64> {
-        let has_start = self.tombstone.is_some() || (self.is_compacted && self.stored > 0);
+        // After an erasure, the log start is the key's next record. Nothing is missing if the tombstone is just before it.
+        let has_tombstone = self.tombstone.is_some_and(|tombstone| self.log_start <= tombstone.offset() + 1);
+        let has_start = has_tombstone || (self.is_compacted && self.stored > 0);
         (self.log_start > 0 && !has_start).then_some(self.log_start)
     }
 
@@ -133,11 +136,13 @@ pub(super) fn load<'a>(
         while let Some(page) = pages.next_page().await? {
             let is_trimmed =
                 |known: Anchor| page.log_start != known.log_start && page.log_start > known.oldest.offset();
-            if anchor.is_some_and(|known| page.is_compacted || is_trimmed(known)) {
+            // Only the page with the record after an erased one reports the gap, and a continuation may lack that page.
+            let may_miss_gap = |known: Anchor| page.log_start < known.log_start;
+            if anchor.is_some_and(|known| page.is_compacted || is_trimmed(known) || may_miss_gap(known)) {
                 break;
             }
 
-            loaded.log_start = page.log_start;
+            loaded.log_start = loaded.log_start.max(page.log_start);
             loaded.is_compacted = page.is_compacted;
             for KeyRecord { record, incarnation } in page.records {
                 let version = Some(Version::new(record.offset(), incarnation));

@@ -58,9 +58,10 @@ pub enum UpdateError {
         /// How often the update has tried to publish.
         attempts: u32,
     },
-    /// Retention, a trim or a copy may have left out the start of the key's history. Nothing was stored.
+    /// Retention, a trim or a copy may have left out the start of the key's history, or one of its records was erased.
+    /// Nothing was stored.
     #[error(
-        "the partition lacks its oldest records (log start {log_start}), so the key's history may lack its start; if \
+        "the key's history may lack records before offset {log_start}, as after retention, a trim or an erasure; if \
          the rest is enough to decide, call `accept_truncated_history`"
     )]
     Truncated {
@@ -107,7 +108,7 @@ impl Update {
         Self { max_attempts: Some(attempts), ..self }
     }
 
-    /// Decides on the retained records, even if retention or a trim may have removed older ones.
+    /// Decides on the retained records, even if retention, a trim or an erasure may have removed older ones.
     pub fn accept_truncated_history(self) -> Self {
         Self { accepts_truncation: true, ..self }
     }

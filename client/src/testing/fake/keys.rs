@@ -350,7 +350,10 @@ impl v1::keys_server::Keys for Service {
             partition.retained(&request.key).iter().collect()
         };
         let offsets = request.from_offset..request.before_offset.unwrap_or(u64::MAX);
-        records.retain(|record| offsets.contains(&record.offset.get()));
+        let is_erased = |record: &RecordView| partition.erased.contains(&record.offset.get());
+        let after_gaps = records.windows(2).filter(|pair| is_erased(pair[0]) && pair[1].value.is_some());
+        let after_gaps: BTreeSet<u64> = after_gaps.map(|pair| pair[1].offset.get()).collect();
+        records.retain(|record| offsets.contains(&record.offset.get()) && !is_erased(record));
         if request.newest_first {
             records.reverse();
         }
@@ -370,12 +373,14 @@ impl v1::keys_server::Keys for Service {
             }
         }
 
+        let returned = records[..batches.len()].iter().map(|record| record.offset.get());
+        let log_start = returned.filter(|offset| after_gaps.contains(offset)).fold(partition.log.start, u64::max);
         let incarnation = topic.incarnation();
         Ok(Response::new(v1::KeyHistoryResponse {
             incarnation,
             has_more: batches.len() < records.len(),
             batches,
-            log_start: partition.log.start,
+            log_start,
             current: partition.version(&request.key, incarnation).map(Into::into),
             is_compacted: topic.compacted,
         }))

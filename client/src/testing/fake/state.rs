@@ -1,7 +1,7 @@
 //! What all nodes share: topics, producers, groups, queues and transactions, and the faults that are scripted.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -79,6 +79,8 @@ pub(crate) struct Partition {
     pub(crate) followers_end: Option<u64>,
     /// The refusals of the next reads by key.
     pub(crate) key_read_faults: VecDeque<Reason>,
+    /// The offsets that histories leave out. The fake erases nothing, so only a test sets them.
+    pub(crate) erased: BTreeSet<u64>,
     pub(crate) keys: keys::KeyIndex,
     pub(crate) due: super::schedule::DueIndex,
     /// Bytes of batches sent to subscriptions.
