@@ -1,7 +1,7 @@
 //! Asks before a command changes things that the user has not named, or destroys a named one that is in use.
 //!
 //! Invariant: without a terminal, or with `--yes`, a named target costs no question and no lookup, so a script also
-//! runs in an outage.
+//! runs in an outage. An erasure always needs consent, because it reaches further topics and can't be undone.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
@@ -24,7 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct ConfirmArgs {
-    /// Don't ask first; without a terminal, only a selection needs this, such as a pattern or --idle
+    /// Don't ask first; without a terminal, only an erasure needs this, or a selection such as a pattern or --idle
     #[arg(short = 'y', long)]
     yes: bool,
 }
@@ -44,17 +44,27 @@ impl ConfirmArgs {
         for name in &names {
             diagnose(format_args!("  {}", printable(name)));
         }
+        self.insist(&format!("{verb} {things}"))?;
+        Ok(names)
+    }
+
+    /// Fails unless `--yes` or an answer on the terminal agrees to `action`.
+    pub(crate) fn insist(self, action: &str) -> anyhow::Result<()> {
         if self.yes {
-            return Ok(names);
+            return Ok(());
         }
 
         if !can_ask() {
-            let message =
-                format!("nothing was changed: there is no terminal to ask on, so add --yes to {verb} {things}");
+            let message = format!("nothing was changed: there is no terminal to ask on, so add --yes to {action}");
             return Err(UsageError::new(message).into());
         }
-        ensure!(ask(&format!("{verb} {things}?"))?, "nothing was changed");
-        Ok(names)
+        ensure!(ask(&format!("{action}?"))?, "nothing was changed");
+        Ok(())
+    }
+
+    /// Whether the command line has `--yes`.
+    pub(crate) fn has_agreed(self) -> bool {
+        self.yes
     }
 
     /// Like [`Self::confirm`] for a deletion, whose stakes `find` looks up. There is one question at most.

@@ -5,7 +5,7 @@ use clap::{Command, builder::StyledStr};
 /// Each heading, with its commands in the order in which they are shown.
 const SECTIONS: [(&str, &[&str]); 6] = [
     ("Getting started", &["dev", "demo", "context", "completions"]),
-    ("Records", &["pub", "sub", "key", "request", "reply", "push", "shadow", "lock"]),
+    ("Records", &["pub", "sub", "key", "request", "reply", "push", "shadow", "lock", "erase"]),
     ("Topics, groups and policies", &["topic", "group", "dlq", "transaction", "policy", "apply", "export"]),
     ("Monitoring", &["top", "why", "clients", "health", "debug"]),
     ("Security", &["user", "acl", "cert", "whoami"]),

@@ -27,6 +27,7 @@ mod debug;
 mod demo;
 mod dev;
 mod dlq;
+mod erase;
 mod exec;
 mod gateway;
 mod group;
@@ -105,6 +106,14 @@ enum Command {
     Dev(dev::Args),
     /// Create, change, list, describe and delete topics
     Topic(topic::Args),
+    /// Permanently erase records by key or by offset, and print a receipt
+    ///
+    /// Shows a preview and asks. The records and their copies in owned topics, such as dead letters, are then hidden
+    /// within a second, and removed from every replica and the bucket. All other records keep their offsets.
+    ///
+    /// The command waits until a second scan has found nothing, and exits with 1 while any copy may remain. The erasure
+    /// goes on if you interrupt the command.
+    Erase(erase::Args),
     /// Make topics, rules, queues' settings and policies match a YAML file, and show what changes
     Apply(settings::ApplyArgs),
     /// Print the cluster's settings as a file for `apply`
@@ -237,6 +246,7 @@ fn main() -> ExitCode {
         Command::CheckConfig(args) => block_on(config_flags::check(&args)),
         Command::Dev(args) => block_on(dev::run(args)),
         Command::Topic(args) => administer(topic::run(args)),
+        Command::Erase(args) => administer(erase::run(args)),
         Command::Apply(args) => administer(settings::apply(args)),
         Command::Export(args) => administer(settings::export(args)),
         Command::Pub(args) => block_on(publish::run(args)),

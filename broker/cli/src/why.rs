@@ -71,7 +71,7 @@ fn text(Location { topic, partition, offset }: &Location, report: &RecordReport)
         RecordPresence::RemovedByRetention => {
             format!("removed by retention or a trim; the log starts at {}", offsets.start)
         }
-        RecordPresence::RemovedByCompaction => "removed by compaction".to_owned(),
+        RecordPresence::RemovedByCompaction => "removed by compaction or an erasure".to_owned(),
         RecordPresence::Aborted => "its transaction was aborted, so readers skip it".to_owned(),
         RecordPresence::Marker => "no record: the offset marks the end of a transaction".to_owned(),
         RecordPresence::HeldBack => report.held_by.as_ref().map_or_else(|| "held back".to_owned(), held_back),

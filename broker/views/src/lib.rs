@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod copy;
 pub mod dead_letters;
 pub mod diagnostics;
+pub mod erasure;
 pub mod eviction;
 pub mod flow;
 pub mod forget;

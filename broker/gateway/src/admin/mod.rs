@@ -4,6 +4,7 @@ mod access;
 mod asyncapi;
 mod dead_letters;
 mod diagnostics;
+mod erasures;
 mod groups;
 mod policies;
 mod rename;
@@ -27,6 +28,7 @@ pub(crate) fn router() -> OpenApiRouter<Gateway> {
         topics::router(),
         rename::router(),
         trash::router(),
+        erasures::router(),
         groups::router(),
         transactions::router(),
         dead_letters::router(),

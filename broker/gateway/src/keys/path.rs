@@ -103,7 +103,7 @@ fn decoded(what: &str, text: &[u8]) -> Result<Vec<u8>, Problem> {
 }
 
 /// Takes either alphabet, with or without padding.
-pub(super) fn from_base64(text: &[u8]) -> Result<Vec<u8>, DecodeError> {
+pub(crate) fn from_base64(text: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let padding = text.iter().rev().take_while(|&&byte| byte == b'=').count();
     let url_safe = text[..text.len() - padding].iter().map(|&byte| match byte {
         b'+' => b'-',
