@@ -116,7 +116,10 @@ async fn an_erased_record_truncates_a_history_until_the_next_tombstone() -> anyh
         // The second round starts from the cached history.
         for _ in 0..2 {
             let refused = keys.update("k").run_returning(read).await;
-            assert!(matches!(refused, Err(UpdateError::Truncated { log_start }) if log_start == erased + 1), "{refused:?}");
+            assert!(
+                matches!(refused, Err(UpdateError::Truncated { log_start }) if log_start == erased + 1),
+                "{refused:?}"
+            );
             assert_eq!(keys.update("k").accept_truncated_history().run_returning(read).await? as u64, records - 1);
         }
 

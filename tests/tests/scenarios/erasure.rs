@@ -222,7 +222,8 @@ async fn plant(client: &Client, secrets: &Secrets) -> anyhow::Result<u64> {
 
     // The key is in both partitions, as if two producers hashed it differently.
     for (partition, codec) in [(0, Compression::Zstd), (1, Compression::Lz4)] {
-        store_together(client, codec, [kept(partition), secret(partition, &secrets.compressed), kept(partition)]).await?;
+        store_together(client, codec, [kept(partition), secret(partition, &secrets.compressed), kept(partition)])
+            .await?;
     }
 
     let mut producer = client.transactional_producer().id("checkout").build().await?;
@@ -295,7 +296,8 @@ async fn fetch_with_kafka(
     let mut wanted =
         FetchPartition { partition: partition.cast_signed(), partition_max_bytes: 1 << 20, ..Default::default() };
     loop {
-        let topics = vec![FetchTopic { topic: topic.to_owned(), partitions: vec![wanted.clone()], ..Default::default() }];
+        let topics =
+            vec![FetchTopic { topic: topic.to_owned(), partitions: vec![wanted.clone()], ..Default::default() }];
         let response = kafka.call(12, FetchRequest { topics, ..Default::default() }).await?;
         let part = response.responses.into_iter().flat_map(|topic| topic.partitions).next().context("no partition")?;
         ensure!(part.error_code.is_ok(), "{:?}", part.error_code);
@@ -395,14 +397,16 @@ async fn erase_offset_over_http(cluster: &ProcessCluster, partition: u32, offset
     ensure!(status == 200, "{status} {body}");
 
     let path = format!("/v1/erasures/{}", serde_json::from_str::<Value>(&body)?["id"]);
-    eventually(LIMIT, "the receipt is complete", || async { check_receipt(&get(cluster, &path).await?, "orders") }).await
+    eventually(LIMIT, "the receipt is complete", || async { check_receipt(&get(cluster, &path).await?, "orders") })
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn erased_records_leave_every_protocol_file_and_object() -> anyhow::Result<()> {
     let bucket = tempfile::tempdir()?;
     let url = format!("file://{}", bucket.path().display());
-    let settings = [HTTP_PORT, ("remote.url", url.as_str()), ("remote.delete_delay_ms", "1500"), ("groups.shards", "1")];
+    let settings =
+        [HTTP_PORT, ("remote.url", url.as_str()), ("remote.delete_delay_ms", "1500"), ("groups.shards", "1")];
     let mut cluster = ProcessCluster::start_kafka(3, &settings).await?;
     let client = cluster.client().await?;
     let busbar = Busbar::new(cluster.node(1)?.address.clone());

@@ -75,7 +75,9 @@ impl RecordArgs {
         ensure!(!lines.is_empty(), "it has no key");
 
         if let Some((number, _)) = lines.iter().find(|(_, line)| !self.base64 && line.trim() != *line) {
-            output::diagnose(format_args!("warning: line {number} begins or ends with a space, which is part of the key"));
+            output::diagnose(format_args!(
+                "warning: line {number} begins or ends with a space, which is part of the key"
+            ));
         }
         lines.into_iter().map(|(number, line)| self.decode(line, &format!("line {number}"))).collect()
     }

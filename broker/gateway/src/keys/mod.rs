@@ -31,7 +31,10 @@ use busbar_client::{KeyError, Reason, Version};
 use busbar_views::keys::{mismatch_text, too_large_text};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-pub(crate) use self::{path::{from_base64, is_key_path}, watch::LOADS_MAX};
+pub(crate) use self::{
+    path::{from_base64, is_key_path},
+    watch::LOADS_MAX,
+};
 use crate::{problem::Problem, state::Gateway};
 
 pub(crate) fn router() -> OpenApiRouter<Gateway> {
