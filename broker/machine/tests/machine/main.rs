@@ -4,6 +4,7 @@
 
 mod catalog_acls;
 mod catalog_entities;
+mod catalog_erasures;
 mod catalog_healing;
 mod catalog_kafka_acls;
 mod catalog_model;
@@ -34,6 +35,7 @@ mod group_rules;
 mod ownership;
 mod partition_codec;
 mod partition_conditions;
+mod partition_erasure;
 mod partition_model;
 mod partition_rules;
 mod partition_trace;
