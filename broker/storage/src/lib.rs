@@ -73,7 +73,7 @@ mod tests;
 
 pub use cold::ReaderState;
 pub use engine::LogEngine;
-pub use erase::{Eraser, Removal};
+pub use erase::{Eraser, Haste, Removal, saved_torn_tails};
 pub use error::{AppendError, OpenError, ReadError, RepairError, RewriteError};
 pub use file_watch::FileWatch;
 pub use inspect::{Corruption, InspectedLog, Inspection};

@@ -105,6 +105,11 @@ impl GroupLog {
         self.core.is_overtaking.load(Relaxed)
     }
 
+    /// How long an urgent scan should pause after a step that `took` this long, so that appends keep their rate.
+    pub fn delay_in_haste(&self, took: std::time::Duration) -> std::time::Duration {
+        self.core.delay_in_haste(took)
+    }
+
     /// Sets whether entries stay in the page cache when they move to segments, within
     /// [`crate::LogOptions::page_cache_bytes`]. Default false.
     pub fn expect_readers(&self, expects: bool) {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -111,6 +111,10 @@ pub(crate) struct Core {
     jobs: Mutex<VecDeque<Job>>,
     /// Queued segment rewrites, which run when maintenance is otherwise idle.
     pub(crate) rewrites: RewriteQueue,
+    /// How many [`crate::Haste`] guards exist.
+    pub(crate) haste_count: AtomicUsize,
+    /// The appended bytes at the last [`Core::delay_in_haste`].
+    paced_entry_bytes: AtomicU64,
     pub(crate) stopped: OnceLock<(String, io::Error)>,
     pub(crate) hook: OnceLock<FatalHook>,
     is_hook_called: AtomicBool,
@@ -150,6 +154,8 @@ impl Core {
             removing: Mutex::default(),
             jobs: Mutex::default(),
             rewrites: RewriteQueue::default(),
+            haste_count: AtomicUsize::new(0),
+            paced_entry_bytes: AtomicU64::new(0),
             stopped: OnceLock::new(),
             hook: OnceLock::new(),
             is_hook_called: AtomicBool::new(false),
@@ -186,12 +192,31 @@ impl Core {
             return;
         }
 
+        self.ring.sleep(self.delay_after(took, bytes));
+    }
+
+    /// The delay of [`Core::pace_after`].
+    pub(crate) fn delay_after(&self, took: Duration, bytes: u64) -> Duration {
+        if self.haste_count.load(Relaxed) > 0 {
+            return self.delay_in_haste(took);
+        }
+
         // Two limits apply, and the longer delay wins: a rate of bytes, and a share of the time.
         let bytes_per_second = QUIET_BYTES_PER_SECOND.max(2 * self.ring.fill_rate());
         let delay_for_pace = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64).saturating_sub(took);
+        self.delay_for_duty(took).max(delay_for_pace).min(DELAY_MAX)
+    }
+
+    /// No delay unless entries were appended since the last call.
+    pub(crate) fn delay_in_haste(&self, took: Duration) -> Duration {
+        let appended = self.stats.entry_bytes.load(Relaxed);
+        let is_idle = self.paced_entry_bytes.swap(appended, Relaxed) == appended;
+        if is_idle { Duration::ZERO } else { self.delay_for_duty(took).min(DELAY_MAX) }
+    }
+
+    fn delay_for_duty(&self, took: Duration) -> Duration {
         let busy_percent = self.options.retire_duty_percent;
-        let delay_for_duty = took * (100 - busy_percent) / busy_percent;
-        self.ring.sleep(delay_for_duty.max(delay_for_pace).min(DELAY_MAX));
+        took * (100 - busy_percent) / busy_percent
     }
 
     /// Counters since the engine was opened.

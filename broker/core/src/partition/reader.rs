@@ -6,7 +6,7 @@
 //!   |── plain, committed, aborted, markers ──|── an open transaction, and all after it ──|
 //! ```
 //! Transactions are filtered here for all protocols, so no client needs to know of them. Records below the replica's
-//! local start come from the bucket, which has no aborted records.
+//! local start come from the bucket, which has no aborted records. The records of an open erasure are left out too.
 
 use std::{num::NonZeroU32, sync::Arc};
 
@@ -17,7 +17,7 @@ use futures::FutureExt as _;
 
 pub(crate) use super::log::out_of_range;
 use super::{
-    Replica, dense, excerpt,
+    Replica, dense, excerpt, hiding,
     log::{Cursor, Listing, Origin, Outcomes, PinLimits, Read, Selection, Watch, without},
     remote::RemoteReader,
 };
@@ -175,10 +175,15 @@ impl Reader {
     /// record that the client can't read, `OVERLOADED` while the bucket is unavailable.
     pub async fn next(&mut self, max_bytes: usize) -> Result<Vec<Run>, Refusal> {
         self.history_bytes = 0;
+        let hidden_before = self.replica.hidden();
         let (mut runs, mut next) = match self.read_local(max_bytes).await {
             Err(refusal) if refusal.reason == Reason::OffsetOutOfRange => Box::pin(self.read_remote(max_bytes)).await?,
             read => read?,
         };
+
+        if let Some(unwanted) = self.replica.hidden_since(hidden_before) {
+            runs = Box::pin(hiding::hide(self.replica.set().opener(), runs, unwanted)).await?;
+        }
 
         if runs.iter().any(|run| self.support.needs_conversion(run)) {
             let (dense, rest) =
@@ -204,6 +209,10 @@ impl Reader {
     /// batches need [`Self::next`]. Cancel safe: the position changes only with [`Self::advance_past`].
     pub async fn plan_pinning(&mut self, max_bytes: usize) -> Option<PinPlan> {
         if self.filter.is_some() || !self.support.thinned || !self.support.large {
+            return None;
+        }
+
+        if self.replica.hidden().is_some_and(|unwanted| self.cursor.offset() < unwanted.end()) {
             return None;
         }
 

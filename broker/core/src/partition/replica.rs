@@ -1,15 +1,16 @@
 //! One partition on this node: its offset bounds, publishes, readers and searches. The partition may share its Raft
 //! group, and so its [`PartitionSet`], with others.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_machine::{
     catalog::TopicConfig,
-    partition::{PartitionMachine, SetMachine, Slot, Verified},
+    partition::{PartitionMachine, SetMachine, Slot, Verified, erasure::Unwanted},
 };
 use busbar_proto::{
     GroupId, Offset, PartitionId, Reason, Refusal, TopicId,
     batch::{self, BatchHeader},
+    compaction::KeyHash,
 };
 
 use super::{
@@ -17,6 +18,7 @@ use super::{
     compactor::Compactor,
     conditions::{OpenLookup, PreparedConditions},
     due_index::PartitionSchedule,
+    key_index::{Place, SingleRecord, read_places},
     log::{OnMissing, PartitionLog},
     reader::{Reader, out_of_range},
     times::{self, TimedOffset, Wanted},
@@ -83,12 +85,38 @@ impl Replica {
     pub fn key_index(&self) -> Result<PartitionKeys<'_>, Refusal> {
         let message = "the topic has no key index";
         let index = self.set.key_index().ok_or_else(|| Refusal::new(Reason::NoKeyIndex, message))?;
-        Ok(PartitionKeys::new(index, self.position))
+        Ok(PartitionKeys::new(index, self, self.position))
     }
 
     /// The partition's index of due times, which starts with its first query.
     pub fn due_index(&self) -> PartitionSchedule<'_> {
         PartitionSchedule::new(self, self.position)
+    }
+
+    /// The records that erasures hide now; `None` if there are none.
+    pub(super) fn hidden(&self) -> Option<Unwanted> {
+        self.set.has_erasures().then(|| self.set.unwanted(self.partition())).filter(|it| !it.rules.is_empty())
+    }
+
+    /// What a read must hide that has begun with `before`. An erasure may have begun during the read, or may have
+    /// closed after the old bytes were read.
+    pub(super) fn hidden_since(&self, before: Option<Unwanted>) -> Option<Unwanted> {
+        match (before, self.hidden()) {
+            (Some(before), Some(now)) if !Arc::ptr_eq(&before.rules, &now.rules) => {
+                Some(Unwanted { rules: before.rules.iter().chain(now.rules.iter()).cloned().collect(), ..now })
+            }
+            (before, now) => now.or(before),
+        }
+    }
+
+    /// The records that are still at their places in the log, and that no erasure hides. Cancel safe.
+    pub(super) async fn read_places(&self, places: BTreeMap<Offset, Place>) -> Vec<(Offset, SingleRecord)> {
+        let hidden_before = self.hidden();
+        let mut records = read_places(self.group().log(), places).await;
+        if let Some(unwanted) = self.hidden_since(hidden_before) {
+            records.retain(|(offset, record)| !unwanted.has(*offset, record.key.as_deref().map(KeyHash::of)));
+        }
+        records
     }
 
     /// The topic's configuration.

@@ -4,6 +4,7 @@
 //! Bytes are admitted before they are queued. A publish waits for the group's budget and the node's budget. If it waits
 //! too long, it is refused with a retry delay. Every queue here is bounded.
 
+mod erasures;
 mod expiries;
 
 use std::{
@@ -143,6 +144,7 @@ pub struct PartitionSet {
     quota_known: SetOnce<()>,
     /// Whether a trim has asked for an extra erasure run.
     is_erasure_requested: AtomicBool,
+    erasures: erasures::HiddenRecords,
     /// The bytes that clients have published and read since the planner last asked.
     traffic_bytes: AtomicU64,
     clock: Arc<dyn Clock>,
@@ -211,6 +213,7 @@ impl PartitionSet {
             quota: RwLock::new(None),
             quota_known: SetOnce::new_with((!options.has_quota).then_some(())),
             is_erasure_requested: AtomicBool::new(false),
+            erasures: erasures::HiddenRecords::default(),
             traffic_bytes: AtomicU64::new(0),
             budget: ByteBudget::new(budget_bytes, clock.clone()),
             gate: PublishGate::default(),

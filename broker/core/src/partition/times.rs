@@ -8,10 +8,10 @@
 //! The bucket is searched only if a record below the local start may match.
 
 use busbar_machine::{
-    partition::{BatchSummary, EntryHead, records::OpenBatch},
+    partition::{BatchSummary, EntryHead, records::{OpenBatch, RawRecord}},
     remote::Extent,
 };
-use busbar_proto::{Offset, Reason, Refusal, Term};
+use busbar_proto::{Offset, Reason, Refusal, Term, compaction::KeyHash};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -212,8 +212,12 @@ impl TimeSearch<'_> {
             return Ok(None);
         }
 
+        let hidden = self.replica.hidden();
         let search = move |open: &OpenBatch| {
-            let records = open.records().map(|record| (record.offset, record.timestamp_ms));
+            let is_shown = |record: &RawRecord<'_>| {
+                hidden.as_ref().is_none_or(|unwanted| !unwanted.has(record.offset, record.key.map(KeyHash::of)))
+            };
+            let records = open.records().filter(is_shown).map(|record| (record.offset, record.timestamp_ms));
             let mut matches = records.filter(|&(offset, time_ms)| offset >= log_start && time_ms >= min_ms);
             match wanted {
                 Wanted::FirstBatch | Wanted::First => matches.next(),

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -20,6 +21,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+pub use self::haste::Haste;
 use self::promoted::{Contents, contents};
 use crate::engine::LogEngine;
 use crate::error::{ReadError, RewriteError};
@@ -33,6 +35,7 @@ use crate::segment::origin::Origin;
 use crate::shared::Core;
 use crate::types::{Entry, GroupId, NewPayload};
 
+mod haste;
 mod promoted;
 
 /// After reading a promoted file, an erasure pauses for this multiple of the time that the read took.
@@ -139,15 +142,7 @@ impl Eraser {
     /// The first failure, such as a full disk or a damaged segment. The other files are erased nevertheless.
     pub async fn erase_segments(&mut self, groups: &BTreeMap<GroupId, Removal>) -> io::Result<()> {
         let logs: Vec<GroupLog> = groups.keys().filter_map(|id| self.log(*id)).collect();
-        // Only a closed segment can be rewritten, so close the open ones that hold purged or rewritable entries.
-        let must_close = |log: &&GroupLog| {
-            let inner = log.group.inner.lock();
-            let is_rewritten = |first| groups.get(&log.id()).is_some_and(|removal| removal.rewrites(first));
-            let open_segment = inner.hard.segment.filter(|end| !end.promoted);
-            open_segment.is_some_and(|end| is_rewritten(end.first) || end.first < inner.hard.first)
-        };
-        let open = logs.iter().filter(must_close).map(|log| Arc::clone(&log.group)).collect();
-        let mut result = self.run_job(|done| Job::CloseSegments(open, done)).await;
+        let mut result = self.close_segments(groups).await;
 
         let files = self.run_blocking(promoted_files).await?;
         self.promoted.retain(|file, _| files.contains_key(file));
@@ -162,6 +157,24 @@ impl Eraser {
             result = result.and(erased);
         }
         result
+    }
+
+    /// The first step of [`Eraser::erase_segments`]: closes the open segments that hold purged or rewritable entries,
+    /// because only a closed segment can be rewritten. A rewrite between the two calls saves the copy out of a promoted
+    /// file. Cancel safe.
+    ///
+    /// # Errors
+    /// The disk is full, or the engine has stopped.
+    pub async fn close_segments(&self, groups: &BTreeMap<GroupId, Removal>) -> io::Result<()> {
+        let must_close = |log: &GroupLog| {
+            let inner = log.group.inner.lock();
+            let is_rewritten = |first| groups.get(&log.id()).is_some_and(|removal| removal.rewrites(first));
+            let open_segment = inner.hard.segment.filter(|end| !end.promoted);
+            open_segment.is_some_and(|end| is_rewritten(end.first) || end.first < inner.hard.first)
+        };
+        let logs = groups.keys().filter_map(|id| self.log(*id));
+        let open = logs.filter(must_close).map(|log| Arc::clone(&log.group)).collect();
+        self.run_job(|done| Job::CloseSegments(open, done)).await
     }
 
     /// Copies the segments out of a promoted file if it holds a deleted entry.
@@ -284,15 +297,30 @@ fn paced_contents(core: &Core, segment: &Segment) -> io::Result<Contents> {
     let began = Instant::now();
     let found = contents(&*core.vfs, segment);
     if core.options.threading == Threading::Threads {
-        core.ring.sleep(began.elapsed() * PAUSE_FACTOR);
+        let took = began.elapsed();
+        let is_in_haste = core.haste_count.load(Relaxed) > 0;
+        core.ring.sleep(if is_in_haste { core.delay_in_haste(took) } else { took * PAUSE_FACTOR });
     }
     found
+}
+
+/// The files with saved torn tails, which may hold parts of any entry. Blocks.
+///
+/// # Errors
+/// The journal's directory can't be listed.
+pub fn saved_torn_tails(engine: &LogEngine) -> io::Result<Vec<PathBuf>> {
+    let dir = engine.core().journal_dir();
+    Ok(torn_tail_names(engine.core())?.iter().map(|name| dir.join(name)).collect())
+}
+
+fn torn_tail_names(core: &Core) -> io::Result<BTreeSet<String>> {
+    Ok(core.vfs.list(&core.journal_dir())?.into_iter().filter(|name| name.starts_with("torn-")).collect())
 }
 
 /// Deletes the saved torn tails that were `seen` before, and returns the others.
 fn remove_torn_tails(core: &Core, seen: &BTreeSet<String>) -> io::Result<BTreeSet<String>> {
     let dir = core.journal_dir();
-    let saved: BTreeSet<String> = core.vfs.list(&dir)?.into_iter().filter(|name| name.starts_with("torn-")).collect();
+    let saved = torn_tail_names(core)?;
     saved.intersection(seen).try_for_each(|name| core.vfs.remove_file(&dir.join(name)))?;
     Ok(&saved - seen)
 }

@@ -4,7 +4,7 @@
 //! Without timers, an index begins at the first offset that a query needs, and not with the whole history. If a later
 //! query needs earlier offsets, the builder *extends* the index backwards.
 //!
-//! After a compaction, the builder *reviews* its rows while it has nothing else to do: it deletes those of removed
+//! After a compaction or an erasure, the builder *reviews* its rows while it has nothing else to do: it deletes those of removed
 //! records, and notes the new places of the others.
 //!
 //! Invariant: no retained record is skipped. While the log or the bucket can't be read, the covered offsets don't grow.
@@ -24,10 +24,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
-    DueIndex, Snapshot, State,
+    AwaitedReview, DueIndex, Snapshot, State,
     counts::Counts,
     has_timers,
     rows::{Change, Manifest, Row, Rows, Source},
+    unavailable,
 };
 use crate::{
     env::clock::timer_now,
@@ -74,6 +75,8 @@ struct Build {
     extension_failure: Option<String>,
     /// The offsets that the running review has yet to compare.
     unreviewed: Range<Offset>,
+    /// The rest of the review that an erasure waits for.
+    awaited_review: Option<AwaitedReview>,
     /// Kept only while there is more to read, because a reader makes a follower ask for each commit.
     reader: Option<Reader>,
 }
@@ -88,6 +91,7 @@ impl Build {
             extension_offsets: EXTENSION_OFFSETS_MIN,
             extension_failure: None,
             unreviewed: Offset::ZERO..Offset::ZERO,
+            awaited_review: None,
             reader: None,
         }
     }
@@ -191,7 +195,8 @@ impl Builder {
             applied.mark_unchanged();
             let mut stepped = self.step(&mut build).await;
             if matches!(stepped, Ok(false)) {
-                stepped = Ok(self.extend(&mut build).await || self.review(&mut build).await);
+                let has_worked = self.extend(&mut build).await || self.review_for_erasure(&mut build).await;
+                stepped = Ok(has_worked || self.review(&mut build).await);
             }
             match stepped {
                 Ok(true) => tokio::task::coop::consume_budget().await,
@@ -325,15 +330,38 @@ impl Builder {
         }
 
         // Outdated rows lose no record, so a review that fails waits for the next compaction.
-        if let Err(error) = self.review_some(build).await {
-            tracing::debug!(group = %self.replica.group_id(), %error, "the index of due times was not reviewed");
-            build.unreviewed.start = build.unreviewed.end;
+        let unreviewed = build.unreviewed.clone();
+        build.unreviewed.start = match self.review_some(build, unreviewed).await {
+            Ok(next) => next,
+            Err(error) => {
+                tracing::debug!(group = %self.replica.group_id(), %error, "the index of due times was not reviewed");
+                build.unreviewed.end
+            }
+        };
+        true
+    }
+
+    /// Like [`Self::review`], for the offsets that an erasure waits for.
+    async fn review_for_erasure(&self, build: &mut Build) -> bool {
+        let requested = self.index().awaited_review.lock().take();
+        let Some(AwaitedReview { offsets, done }) = requested.or(build.awaited_review.take()) else { return false };
+        let covered = &build.manifest.covered;
+        let rest = offsets.start.max(covered.start)..offsets.end.min(covered.end);
+        if rest.is_empty() || build.manifest.records == 0 {
+            let _ = done.send(Ok(()));
+            return true;
+        }
+
+        match self.review_some(build, rest).await {
+            Ok(next) => build.awaited_review = Some(AwaitedReview { offsets: next..offsets.end, done }),
+            Err(failure) => drop(done.send(Err(unavailable(failure)))),
         }
         true
     }
 
-    async fn review_some(&self, build: &mut Build) -> Result<(), Failure> {
-        let Range { start, end } = build.unreviewed;
+    /// Reviews the first of `offsets`, and returns the offset to go on from.
+    async fn review_some(&self, build: &mut Build, offsets: Range<Offset>) -> Result<Offset, Failure> {
+        let Range { start, end } = offsets;
         let mut reader = self.reader_at(start)?;
         let records = self.read(&mut reader, end, build.manifest.has_timers).await?;
         let read_end = reader.next_offset().min(end);
@@ -344,8 +372,7 @@ impl Builder {
             let manifest = build.manifest.clone();
             self.commit(build, change, manifest).await?;
         }
-        build.unreviewed.start = read_end;
-        Ok(())
+        Ok(read_end)
     }
 
     fn reader_at(&self, offset: Offset) -> Result<Reader, Failure> {

@@ -29,7 +29,7 @@ use std::{
 use busbar_delivery::ranges::Ranges;
 use busbar_proto::{Offset, Reason, Refusal};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 pub(super) use self::builder::has_time;
 use self::{
@@ -98,6 +98,8 @@ struct DueIndex {
     has_deletions: AtomicBool,
     /// Whether compaction has changed the log since the last review began.
     is_review_wanted: AtomicBool,
+    /// The review that a requested erasure waits for, until the builder takes it.
+    awaited_review: Mutex<Option<AwaitedReview>>,
     /// Whether an erasure waits for the builder.
     is_sweep_owed: AtomicBool,
     size_bytes: AtomicU64,
@@ -112,6 +114,12 @@ impl DueIndex {
         let has_caught_up = state.loaded.as_ref().is_some_and(|loaded| loaded.manifest.has_caught_up);
         self.is_started.load(Relaxed) && (state.failure.is_some() || !has_caught_up)
     }
+}
+
+/// A comparison of the rows with the log, whose caller learns the result.
+struct AwaitedReview {
+    offsets: Range<Offset>,
+    done: oneshot::Sender<Result<(), Refusal>>,
 }
 
 #[derive(Default)]
@@ -199,6 +207,24 @@ impl<'a> PartitionSchedule<'a> {
         if self.is_started() {
             self.index().is_review_wanted.store(true, Relaxed);
             self.index().wanted.notify_one();
+        }
+    }
+
+    /// Waits until the rows of the records within `offsets` that an erasure hides or has removed are deleted. A row may
+    /// lack its record's key, so the builder reads those offsets, unless there are no rows. Cancel safe.
+    pub(in crate::partition) async fn review(self, offsets: Range<Offset>) -> Result<(), Refusal> {
+        self.caught_up().await?;
+        let index = self.index();
+        let (done, result) = oneshot::channel();
+        *index.awaited_review.lock() = Some(AwaitedReview { offsets, done });
+        index.wanted.notify_one();
+
+        let mut state = index.state.subscribe();
+        let failed = async { drop(state.wait_for(|state| state.failure.is_some()).await) };
+        tokio::select! {
+            biased;
+            result = result => result.unwrap_or_else(|_| Err(self.why_behind())),
+            () = failed => Err(self.why_behind()),
         }
     }
 

@@ -10,14 +10,14 @@ use busbar_machine::partition::records::{OpenBatch, with_producer};
 use busbar_proto::{Offset, Reason, Refusal, batch, limits::KEY_RESPONSE_BYTES_TARGET};
 
 use super::{DueRow, PartitionSchedule};
-use crate::partition::key_index::{SingleRecord, read_places};
+use crate::partition::key_index::SingleRecord;
 
 /// The records that are known, and `None` for those that are removed.
 type Found = BTreeMap<Offset, Option<SingleRecord>>;
 
 impl PartitionSchedule<'_> {
     /// The records of the first `rows`, up to the one that reaches `bytes_max`. `None` stands for a record that
-    /// retention or compaction has removed. The rows have different offsets. Cancel safe.
+    /// retention, compaction or an erasure has removed. The rows have different offsets. Cancel safe.
     ///
     /// # Errors
     /// The log or the bucket can't be read.
@@ -59,7 +59,7 @@ impl PartitionSchedule<'_> {
             }
         }
 
-        let mut records: BTreeMap<_, _> = read_places(self.replica.group().log(), places).await.into_iter().collect();
+        let mut records: BTreeMap<_, _> = self.replica.read_places(places).await.into_iter().collect();
         let restored = rows.iter().filter_map(|row| {
             let SingleRecord { key, batch } = records.remove(&row.record.offset)?;
             Some((row.record.offset, Some(SingleRecord { key, batch: with_producer(&batch, row.producer)? })))

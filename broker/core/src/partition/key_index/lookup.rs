@@ -3,15 +3,17 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use busbar_machine::partition::erasure::Unwanted;
 use busbar_proto::{Offset, Refusal, compaction::KeyHash};
 
 use super::{
     KeyIndex, applied_end,
-    place::{self, Located, Place, SingleRecord},
+    place::{Located, Place, SingleRecord},
     rows::{Found, Key, Row, Rows},
     tail::Tail,
     unavailable,
 };
+use crate::partition::Replica;
 
 /// How often a read starts again because the stored rows have changed under it.
 const ATTEMPTS_MAX: u32 = 16;
@@ -41,6 +43,7 @@ type LastValues = (Offset, Vec<Option<LastValue>>);
 #[derive(Clone, Copy)]
 pub struct PartitionKeys<'a> {
     index: &'a KeyIndex,
+    replica: &'a Replica,
     /// The partition's position in its set.
     position: usize,
 }
@@ -53,8 +56,8 @@ struct Snapshot {
 }
 
 impl<'a> PartitionKeys<'a> {
-    pub(in crate::partition) fn new(index: &'a KeyIndex, position: usize) -> Self {
-        Self { index, position }
+    pub(in crate::partition) fn new(index: &'a KeyIndex, replica: &'a Replica, position: usize) -> Self {
+        Self { index, replica, position }
     }
 
     /// The versions of `keys`, once the index has all that this replica had applied at the call. Cancel safe.
@@ -87,9 +90,8 @@ impl<'a> PartitionKeys<'a> {
 
     /// The records that are retained and still at their places. Cancel safe.
     pub(crate) async fn read(&self, mut places: BTreeMap<Offset, Place>) -> Vec<(Offset, SingleRecord)> {
-        let slot = self.index.logs[self.position].slot();
-        let log_start = self.index.group.machine().read().partition(slot).log_start();
-        place::read(self.index.group.log(), places.split_off(&log_start)).await
+        let (log_start, _) = self.replica.bounds();
+        self.replica.read_places(places.split_off(&log_start)).await
     }
 
     async fn try_locate(&self, keys: &[KeyHash]) -> Result<Option<LastValues>, Refusal> {
@@ -109,6 +111,12 @@ impl<'a> PartitionKeys<'a> {
                 return Ok(None);
             }
             found.iter_mut().filter(|row| row.is_none()).zip(stored).for_each(|(row, stored)| *row = stored);
+        }
+
+        if let Some(unwanted) = self.replica.hidden() {
+            for (hash, row) in keys.iter().zip(&mut found) {
+                *row = row.filter(|row| !unwanted.has(row.offset, Some(*hash)));
+            }
         }
 
         let is_present = |row: &Found| !row.is_tombstone && row.offset >= snapshot.retained.start;
@@ -139,14 +147,16 @@ impl<'a> PartitionKeys<'a> {
                 return Ok(last.into_iter().flatten().filter(|it| offsets.contains(&it.offset)).take(limit).collect());
             }
 
-            let wanted = offsets.start.max(snapshot.retained.start)..offsets.end.min(snapshot.retained.end);
-            let stored = snapshot.rows.history(self.key(key), wanted.clone(), limit, newest_first).await;
+            let unwanted: Unwanted = self.replica.hidden().unwrap_or_default();
+            let start = offsets.start.max(snapshot.retained.start).max(unwanted.key_start(key));
+            let wanted = start..offsets.end.min(snapshot.retained.end);
+            found.retain(|record| wanted.contains(&record.offset) && !unwanted.has(record.offset, None));
+            let stored = snapshot.rows.history(self.key(key), wanted, unwanted, limit, newest_first).await;
             if !self.is_valid(&snapshot) {
                 continue;
             }
 
             // A chunk that was stored meanwhile is in both.
-            found.retain(|record| wanted.contains(&record.offset));
             found.extend(stored.map_err(unavailable)?.into_iter().map(Found::located));
             found.sort_unstable_by_key(|record| record.offset);
             found.dedup_by_key(|record| record.offset);

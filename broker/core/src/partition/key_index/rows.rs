@@ -14,6 +14,7 @@ use std::{
     sync::Arc,
 };
 
+use busbar_machine::partition::erasure::Unwanted;
 use busbar_proto::{GroupId, LogIndex, LogPosition, Offset, compaction::KeyHash};
 
 use super::{
@@ -148,22 +149,24 @@ impl Rows {
     pub(super) async fn last(&self, keys: Vec<Key>, end: Offset) -> Result<Vec<Option<Found>>, StateError> {
         let this = self.clone();
         let last = move |store: &dyn StateStore, key| {
-            let found = this.find(store, key, Offset::ZERO..end, 1, true)?;
+            let found = this.find(store, key, Offset::ZERO..end, |_| true, 1, true)?;
             Ok(found.first().copied())
         };
         self.store.run(move |store| keys.into_iter().map(|key| last(store, key)).collect()).await
     }
 
-    /// The first `limit` records of a key within `offsets`. Not for compacted topics.
+    /// The first `limit` records of a key within `offsets`, without the `unwanted` offsets. Not for compacted topics.
     pub(super) async fn history(
         &self,
         key: Key,
         offsets: Range<Offset>,
+        unwanted: Unwanted,
         limit: usize,
         newest_first: bool,
     ) -> Result<Vec<Found>, StateError> {
         let this = self.clone();
-        self.store.run(move |store| this.find(store, key, offsets, limit, newest_first)).await
+        let is_shown = move |offset| !unwanted.has(offset, None);
+        self.store.run(move |store| this.find(store, key, offsets, is_shown, limit, newest_first)).await
     }
 
     fn find(
@@ -171,6 +174,7 @@ impl Rows {
         store: &dyn StateStore,
         key: Key,
         offsets: Range<Offset>,
+        is_shown: impl Fn(Offset) -> bool,
         limit: usize,
         newest_first: bool,
     ) -> Result<Vec<Found>, StateError> {
@@ -181,7 +185,10 @@ impl Rows {
         let range = self.row_key(key, Offset::new(offsets.end.get() - 1))..=self.row_key(key, offsets.start);
         let mut found = Vec::new();
         let visitor = &mut |key: &[u8], value: &[u8]| {
-            found.push(decode(key, value));
+            let row = decode(key, value);
+            if row.is_none_or(|(_, row)| is_shown(row.offset)) {
+                found.push(row);
+            }
             found.len() < limit
         };
         if newest_first {
@@ -194,11 +201,13 @@ impl Rows {
 
     /// Deletes the dead rows among some from the store's key `from` on, and returns where to go on. `retained` has each
     /// partition's offsets. In a compacted topic, the tombstones among these are dead too: no row also means absent.
+    /// `erased` has what an erasure removes from each partition, or is empty.
     pub(super) async fn sweep(
         &self,
         permit: WritePermit,
         from: Option<Vec<u8>>,
         retained: Arc<[Range<Offset>]>,
+        erased: Arc<[Unwanted]>,
     ) -> Result<Option<Vec<u8>>, StateError> {
         let this = self.clone();
         let (first, last) = records_of(self.group, 0..=u8::MAX).into_inner();
@@ -214,12 +223,14 @@ impl Rows {
                     return false;
                 }
 
-                let row = decode(key, value).and_then(|(partition, row)| Some((retained.get(partition)?, row)));
-                let Some((retained, row)) = row else {
+                let Some((partition, row)) = decode(key, value).filter(|(at, _)| *at < retained.len()) else {
                     is_malformed = true;
                     return false;
                 };
-                if row.offset < retained.start || (this.is_compacted && row.is_tombstone && row.offset < retained.end) {
+                let retained = &retained[partition];
+                let is_absent = this.is_compacted && row.is_tombstone && row.offset < retained.end;
+                let is_erased = erased.get(partition).is_some_and(|it| it.has(row.offset, hash_of(key)));
+                if row.offset < retained.start || is_absent || is_erased {
                     dead.push(key.to_vec()..=key.to_vec());
                 }
                 true
@@ -298,6 +309,10 @@ fn decode(key: &[u8], value: &[u8]) -> Option<(usize, Found)> {
     };
     let place = if place.is_empty() { None } else { Some(Place::decode(place)?) };
     Some((partition, Found { offset: Offset::new(offset), is_tombstone: kind == TOMBSTONE, expires_ms, place }))
+}
+
+fn hash_of(row_key: &[u8]) -> Option<KeyHash> {
+    Some(KeyHash::new(u128::from_be_bytes(*row_key.get(GROUP_BYTES..)?.first_chunk()?)))
 }
 
 pub(in crate::partition) fn group_key(kind: u8, group: GroupId) -> Vec<u8> {

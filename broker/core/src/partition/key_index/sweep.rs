@@ -1,5 +1,6 @@
-//! Deletes the dead rows of a key index: those below a log start, and a compacted topic's tombstones. Rows are sorted by
-//! hash, so a sweep reads them all. It runs for an erasure, and when about a third of the rows is dead.
+//! Deletes the dead rows of a key index: those below a log start, those of erased records, and a compacted topic's
+//! tombstones. Rows are sorted by hash, so a sweep reads them all. It runs for an erasure, and when about a third of the
+//! rows is dead.
 //!
 //! Invariant: a sweep uses only log starts that the stored manifest covers. If the log ever loses such a trim, it no
 //! longer confirms the manifest.
@@ -9,6 +10,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
+use busbar_machine::partition::erasure::Unwanted;
 use busbar_planted::bound;
 use busbar_proto::{Offset, Refusal};
 
@@ -39,7 +41,7 @@ impl KeyIndex {
     /// Deletes all rows that are dead now. They leave the disk with [`super::KeyIndexStore::erase_deleted`]. After a
     /// failure, [`Self::maintain`] tries again. Cancel safe.
     pub(crate) async fn sweep(&self) -> Result<(), Refusal> {
-        let swept = self.delete_dead_rows().await.and(self.note_replaced_rows().await);
+        let swept = self.delete_dead_rows(Arc::default()).await.and(self.note_replaced_rows().await);
         self.is_sweep_owed.store(swept.is_err(), Relaxed);
         swept
     }
@@ -63,7 +65,9 @@ impl KeyIndex {
         Ok(())
     }
 
-    async fn delete_dead_rows(&self) -> Result<(), Refusal> {
+    /// Also deletes the rows of the `erased` records, which are listed for each partition or for none. The log must no
+    /// longer have these records, or the builder could add their rows again. Cancel safe.
+    pub(in crate::partition) async fn delete_dead_rows(&self, erased: Arc<[Unwanted]>) -> Result<(), Refusal> {
         // The tombstones are counted first, so that all of them lie below the ends of `retained`.
         let (build, tombstones) = {
             let tail = self.tail.read();
@@ -75,7 +79,7 @@ impl KeyIndex {
         let rebuilt = || unavailable("it is being built again");
         let rows = {
             let mut tail = self.tail.write();
-            if deletions(&tail, &retained) == tail.swept {
+            if erased.is_empty() && deletions(&tail, &retained) == tail.swept {
                 return Ok(());
             }
             tail.generation += 1;
@@ -88,7 +92,7 @@ impl KeyIndex {
             if self.tail.read().build != build {
                 return Err(rebuilt());
             }
-            from = rows.sweep(permit, from, retained.clone()).await.map_err(unavailable)?;
+            from = rows.sweep(permit, from, retained.clone(), erased.clone()).await.map_err(unavailable)?;
             if from.is_none() {
                 break;
             }

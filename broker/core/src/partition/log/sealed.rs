@@ -1,6 +1,7 @@
 //! The part of a group's log that compaction scans and rewrites, in either layout.
 //!
-//! Invariant: rejected sections are neither returned nor changed, so their keys supersede nothing.
+//! Invariant: rejected sections are neither returned nor changed, so their keys supersede nothing. Only an erasure
+//! sees them, through [`SealedRange::rewrite_all`].
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -17,7 +18,7 @@ pub(in crate::partition) type ScannedEntry = (LogIndex, Option<Vec<OpenSection>>
 /// The sealed segments whose entries are all applied.
 pub(in crate::partition) struct SealedRange<'a> {
     group: &'a Group<SetMachine>,
-    rejected: Arc<BTreeSet<(Slot, LogIndex)>>,
+    pub(in crate::partition) rejected: Arc<BTreeSet<(Slot, LogIndex)>>,
     pub(in crate::partition) segments: Vec<SegmentInfo>,
     /// The entries. The first and the last segment may have others too.
     pub(in crate::partition) indexes: Range<u64>,
@@ -101,21 +102,34 @@ impl<'a> SealedRange<'a> {
         change: impl Fn(Option<Vec<&mut OpenSection>>, usize) -> bool + Send + 'static,
     ) -> Result<RewriteReport, RewriteError> {
         let rejected = self.rejected.clone();
+        let change_valid = move |index: LogIndex, sections: Option<&mut [OpenSection]>, body_bytes: usize| {
+            let is_valid = |section: &&mut OpenSection| !rejected.contains(&(section.slot, index));
+            change(sections.map(|sections| sections.iter_mut().filter(is_valid).collect()), body_bytes)
+        };
+        self.rewrite_all(segment, indexes, change_valid).await
+    }
+
+    /// Like [`Self::rewrite`], but `change` gets the entry's index, and its rejected sections too.
+    pub(in crate::partition) async fn rewrite_all(
+        &self,
+        segment: &SegmentInfo,
+        indexes: Range<u64>,
+        change: impl Fn(LogIndex, Option<&mut [OpenSection]>, usize) -> bool + Send + 'static,
+    ) -> Result<RewriteReport, RewriteError> {
         // The log engine calls this for each entry. `None` keeps the entry as it is.
         let decide = move |stored: &Entry| {
             if !indexes.contains(&stored.index) || !convert::is_normal(stored.kind) {
                 return None;
             }
 
+            let index = LogIndex::new(stored.index);
             let body_bytes = stored.payload.len().saturating_sub(stored.head_len as usize);
             let Some((set_size, mut sections)) = entry::open_stored(stored) else {
-                change(None, body_bytes);
+                change(index, None, body_bytes);
                 return None;
             };
 
-            let index = LogIndex::new(stored.index);
-            let valid = sections.iter_mut().filter(|section| !rejected.contains(&(section.slot, index))).collect();
-            let is_changed = change(Some(valid), body_bytes);
+            let is_changed = change(index, Some(&mut sections[..]), body_bytes);
             if !is_changed {
                 return None;
             }

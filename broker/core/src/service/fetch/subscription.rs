@@ -249,13 +249,15 @@ impl<S: FetchSink> Subscription<'_, S> {
         let is_at_end = reader.next_offset() >= end;
         let is_follower = self.any_replica && !reader.replica().group().leadership().is_self;
 
+        let erasure_changes = reader.replica().set().erasure_change_count();
         let mut steps = steps(position..reader.next_offset(), runs, high_watermark).into_iter();
         while let Some(Step { event, bytes, from, records }) = steps.next() {
             let slot = match slot.take() {
                 Some(slot) => slot,
                 None => match pending.wait_for_slot(self.sink.slot(), self.sink.closed()).await {
-                    Some(slot) => slot,
-                    None => {
+                    // An erasure that has begun during the wait may hide records of this read.
+                    Some(slot) if reader.replica().set().erasure_change_count() == erasure_changes => slot,
+                    _ => {
                         reader.rewind(from);
                         return Delivered::Behind;
                     }

@@ -104,13 +104,18 @@ impl Archive {
         Some(Self { files, description: serde_json::from_slice(&text[..len]).ok()?, dir })
     }
 
-    /// The archives in a data directory whose replicas were not replaced yet. An unreadable one is skipped: its
-    /// replica is compared with the leader again.
-    pub fn unresolved(files: &Arc<dyn Vfs>, data: &Path) -> Vec<Self> {
+    /// The archives in a data directory that have a readable description.
+    pub fn all(files: &Arc<dyn Vfs>, data: &Path) -> Vec<Self> {
         let parent = data.join(ARCHIVES);
         let mut names = files.list(&parent).unwrap_or_default();
         names.sort_unstable();
-        let archives = names.into_iter().filter_map(|name| Self::open(files.clone(), parent.join(name)));
+        names.into_iter().filter_map(|name| Self::open(files.clone(), parent.join(name))).collect()
+    }
+
+    /// The archives in a data directory whose replicas were not replaced yet. An unreadable one is skipped: its
+    /// replica is compared with the leader again.
+    pub fn unresolved(files: &Arc<dyn Vfs>, data: &Path) -> Vec<Self> {
+        let archives = Self::all(files, data).into_iter();
         archives.filter(|archive| files.file_len(&archive.dir.join(RESOLVED)).is_err()).collect()
     }
 
