@@ -40,6 +40,11 @@ impl KeyHash {
         Self(twox_hash::XxHash3_128::oneshot(key))
     }
 
+    /// The hash that [`Self::get`] has returned.
+    pub const fn new(number: u128) -> Self {
+        Self(number)
+    }
+
     /// The hash as a number.
     pub const fn get(self) -> u128 {
         self.0

@@ -21,8 +21,8 @@ use bootstrap::initialize_stored;
 use busbar_broker::{
     admission::Admission,
     cluster::{
-        Components, LocalNode, ReplicatedCatalog, due_times::DueTimeTable, floor, flush, leaders::Leaders,
-        read_barrier, replicas::ReplicaTable, serving::Serving, surveyed::SurveyedBacklogs,
+        Components, LocalNode, ReplicatedCatalog, due_times::DueTimeTable, erasures::NodeErasures, floor, flush,
+        leaders::Leaders, read_barrier, replicas::ReplicaTable, serving::Serving, surveyed::SurveyedBacklogs,
     },
     config::Config,
     controller::{Controllers, cluster::discovery},
@@ -135,6 +135,7 @@ impl Node {
             surveyed: SurveyedBacklogs::default(),
             followers: Default::default(),
             replicas: ReplicaTable::default(),
+            erasures: NodeErasures::load(&*store),
             admission: Admission::new(&config, engine.clone(), clock.clone(), tasks.clone()),
             metrics: Metrics::new(clock.clone()),
             serving: Serving::default(),
@@ -224,7 +225,8 @@ impl Node {
     }
 
     /// Resolves with a message when the process must exit: the disk failed, the cluster removed this node or knows
-    /// it with other data, its catalog failed, or the node that should bootstrap the cluster is lost. Cancel safe.
+    /// it with other data, its catalog failed, its disk is too old to be erased, or the node that should bootstrap the
+    /// cluster is lost. Cancel safe.
     pub async fn wait_fatal(&self) -> String {
         let reported = async {
             let reported = self.fatal.clone().wait_for(Option::is_some).await.map(|reason| reason.clone());
@@ -238,6 +240,7 @@ impl Node {
             reason = reported => reason,
             conflict = self.local.registry.conflicts().wait_fatal() => conflict,
             catalog = self.local.catalog.wait_failed() => catalog,
+            too_old = self.local.erasures.wait_fatal() => too_old,
         }
     }
 

@@ -14,6 +14,7 @@ use busbar_storage::{LogEngine, vfs::Vfs};
 use super::{
     catalog::ReplicatedCatalog,
     due_times::DueTimeTable,
+    erasures::NodeErasures,
     floor,
     in_sync::Followers,
     leaders::Leaders,
@@ -87,6 +88,7 @@ pub struct Components {
     pub surveyed: SurveyedBacklogs,
     pub followers: Followers,
     pub replicas: ReplicaTable,
+    pub erasures: NodeErasures,
     pub queues: QueueTable,
     pub admission: Admission,
     /// The buckets.

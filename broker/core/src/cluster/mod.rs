@@ -28,6 +28,7 @@
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 //! | `replay_topics` | deletes a group's replay topics with the group |
 //! | `trash` | why deleted topics are purged, and how many were |
+//! | `erasures` | the records that this node's replicas hide, and the erasures that it has finished |
 //! | `flush` | uploads that can't wait: before a deletion, at a stop, and on request |
 //! | `uploads` | how far all partitions with remote storage reach, and how far the bucket has them |
 //! | `voters` | which nodes should vote on the catalog |
@@ -35,6 +36,7 @@
 mod catalog;
 mod catalog_trust;
 pub mod due_times;
+pub mod erasures;
 pub mod floor;
 pub mod flush;
 pub(crate) mod healing;

@@ -8,7 +8,10 @@
 //! The bucket is searched only if a record below the local start may match.
 
 use busbar_machine::{
-    partition::{BatchSummary, EntryHead, records::{OpenBatch, RawRecord}},
+    partition::{
+        BatchSummary, EntryHead,
+        records::{OpenBatch, RawRecord},
+    },
     remote::Extent,
 };
 use busbar_proto::{Offset, Reason, Refusal, Term, compaction::KeyHash};

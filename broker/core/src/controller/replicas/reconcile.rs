@@ -29,7 +29,7 @@ use super::{
     supervisor::Supervisor,
 };
 use crate::{
-    cluster::{LocalNode, LocalReplica, ReplicatedCatalog, storage_quotas},
+    cluster::{LocalNode, LocalReplica, ReplicatedCatalog, erasures, storage_quotas},
     controller::{
         cluster::discovery::learn_from_catalog, group_coordinator::GroupCoordinator,
         placement::disk_pressure::DiskPressure,
@@ -310,6 +310,7 @@ impl Reconciler {
 
     async fn open_replica(self: &Arc<Self>, spec: &ReplicaSpec, permit: Option<InitPermit>) -> Result<(), GroupError> {
         let failed = |message: String| GroupError { group: spec.group, message };
+        erasures::refresh(&self.node);
         let log = replica_tombstone::open_log_after_removal(&self.node.engine, &*self.node.store, spec.group).await;
         let log = log.map_err(|error| failed(error.to_string()))?;
         let stored = StoredGroup { id: spec.group, log: log.clone(), store: self.node.store.clone() };
@@ -377,7 +378,7 @@ impl Reconciler {
             tasks.spawn("expire keys", key_expiry::expire_keys(set.clone()));
         }
 
-        self.node.replicas.insert(spec.group, replica.clone());
+        erasures::insert_replica(&self.node, spec.group, replica.clone());
         if spec.may_initialize {
             let this = self.clone();
             let replica = replica.clone();

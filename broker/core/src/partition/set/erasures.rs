@@ -72,7 +72,9 @@ impl PartitionSet {
 }
 
 fn are_same(old: &Rules, new: &Rules) -> bool {
-    let is_same = |(old, new): (&Rule, &Rule)| old.salt == new.salt && old.partition == new.partition && old.keys == new.keys;
+    let is_same =
+        |(old, new): (&Rule, &Rule)| old.salt == new.salt && old.partition == new.partition && old.keys == new.keys;
     let mut lists = old.values().zip(new.values());
-    old.keys().eq(new.keys()) && lists.all(|(old, new)| old.len() == new.len() && old.iter().zip(new.iter()).all(is_same))
+    old.keys().eq(new.keys())
+        && lists.all(|(old, new)| old.len() == new.len() && old.iter().zip(new.iter()).all(is_same))
 }
