@@ -24,7 +24,7 @@ pub enum LossWarning<'a> {
         /// The compacted topic.
         topic: &'a str,
     },
-    /// Nacked records are due again only after retention may have removed them.
+    /// Nacked records were to wait longer than retention keeps them.
     Delay {
         /// The records' topic.
         topic: &'a str,
@@ -97,8 +97,8 @@ impl fmt::Display for LossWarning<'_> {
             ),
             Self::Delay { topic, retention, records } => write!(
                 f,
-                "a record is delayed beyond the retention of topic {topic} ({retention:?}), and will be removed before \
-                 it is due ({records} so far); shorten the delay or raise the retention"
+                "a record's delay exceeds the retention of topic {topic} ({retention:?}), so it returns sooner \
+                 ({records} so far); shorten the delay or raise the retention"
             ),
             Self::NoKeyExpiry { topic, records } => write!(
                 f,

@@ -271,7 +271,7 @@ pub async fn commit(
     offset: u64,
 ) -> anyhow::Result<Option<String>> {
     let committed = v1::Committed { offset, state: Bytes::from_static(b"state"), record_time_ms: 1_000 };
-    let entry = v1::commit_request::Entry { claim: Some(claim.clone()), committed: Some(committed) };
+    let entry = v1::commit_request::Entry { claim: Some(claim.clone()), committed: Some(committed), log_start: 0 };
     let request = v1::CommitRequest { group: group.to_owned(), member_id, entries: vec![entry], number: 0 };
     let response = within(LIMIT, "a response to a commit", async {
         Ok(connect(address).await?.commit(request).await?.into_inner())

@@ -14,6 +14,7 @@
 //! | [`mark`] | says in a commit that the offsets are in the application's database |
 //! | [`shares`] | how redeliveries, suspects and new records share a worker |
 //! | [`times`] | the headers that delay and expire a record |
+//! | [`age_limit`] | shortens a delay that would outlast the record |
 //! | [`key_expiry`] | which records make their key expire |
 //! | [`breaker`] | pauses deliveries that keep failing |
 //! | [`dependency`] | paces the records whose handler says that a dependency is down |
@@ -26,6 +27,7 @@
 
 #![allow(missing_docs, reason = "public only to Busbar's crates: a name that says it all needs no comment")]
 
+pub mod age_limit;
 pub mod breaker;
 pub mod budget;
 pub mod carry;

@@ -18,7 +18,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_proto::{Offset, varint::put_unsigned};
+use busbar_proto::{Offset, v1::describe_group_response::Loss, varint::put_unsigned};
 use bytes::Bytes;
 
 use crate::{
@@ -82,7 +82,7 @@ pub struct SavedJob {
     pub stage: SavedStage,
 }
 
-/// The records that retention has removed before the queue finished them.
+/// The records that retention has removed before a queue or a group finished them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Removed {
     pub exact: Ranges,
@@ -91,6 +91,17 @@ pub struct Removed {
 }
 
 impl Removed {
+    /// The loss in a group's description.
+    pub fn of_group(loss: &Loss) -> Self {
+        let exact = loss.ranges.iter().map(|range| (Offset::new(range.start), Offset::new(range.end))).collect();
+        Self { exact, inexact_end: Offset::new(loss.inexact_end) }
+    }
+
+    /// Whether a record of `start..end` may be among them.
+    pub fn may_overlap(&self, start: Offset, end: Offset) -> bool {
+        start < self.inexact_end || self.exact.within(start, end).next().is_some()
+    }
+
     pub fn insert(&mut self, start: Offset, end: Offset) {
         self.exact.insert(start, end);
         if self.exact.count() > REMOVED_RANGES_MAX {

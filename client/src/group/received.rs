@@ -288,7 +288,8 @@ impl Received {
     }
 
     /// Reports that processing failed. The record is redelivered after `after`, or with `None` after a backoff that
-    /// grows with each delivery. After the last allowed delivery it becomes a dead letter instead.
+    /// grows with each delivery. After the last allowed delivery it becomes a dead letter instead. A delay is
+    /// shortened so that it ends before the topic's retention time does.
     ///
     /// # Errors
     /// As [`Self::ack`].
@@ -442,7 +443,7 @@ impl Received {
         | Settlement::Throttled { after: delay, .. }
         | Settlement::Release { after: delay, .. } = &settlement
         {
-            // The check only counts and logs a delay so long that retention will remove the record first.
+            // This only counts and logs. The window, or a queue's leader, shortens the delay.
             let retention = self.member.cluster.retention_of(self.topic());
             self.member.counters.long_delays.check(self.topic(), retention, *delay);
         }

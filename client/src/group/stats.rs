@@ -66,7 +66,7 @@ pub struct GroupStats {
     /// Records that a trim or retention removed before they were done; see
     /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).
     pub skipped: u64,
-    /// Nacks and releases whose delay is longer than the topic's retention, which will remove the record first.
+    /// Nacks and releases whose delay is longer than the topic's retention. Their records return sooner.
     pub delayed_beyond_retention: u64,
     /// Settlements that came too late and had no effect.
     pub stale: u64,

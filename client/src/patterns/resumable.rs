@@ -219,26 +219,21 @@ impl ResumableProducer {
         }
     }
 
-    /// Reads the record at `offset` with an ordinary consumer. `None` if retention or compaction has removed the
-    /// record.
+    /// Reads the record at `offset` with an ordinary consumer. `None` if retention, compaction or an erasure has
+    /// removed the record.
     async fn consume_at(&self, partition: u32, offset: u64) -> Result<Option<ConsumedRecord>, ClientError> {
         let mut consumer = self.read(partition, offset, OnLoss::Fail).await?;
         let waited = self.cluster.request_timeout;
-        let read = crate::time::timeout(waited, consumer.next()).await;
-        let Ok(read) = read else {
-            // The read also times out if compaction has removed the record and no record follows. The consumer has then
-            // passed the offset.
-            if consumer.positions().get(&partition).is_some_and(|&position| position > offset) {
-                return Ok(None);
-            }
+        // If the record is removed and none follows, only the position tells.
+        let reading = consumer.next_unless(|it| it.positions().get(&partition).is_some_and(|&next| next > offset));
+        let Ok(read) = crate::time::timeout(waited, reading).await else {
             let what = format!("read the last record of {:?} in partition {partition}", self.topic());
             return Err(ClientError::Timeout { what, waited, last: "its leader sent nothing".to_owned() });
         };
 
         match read {
             Ok(Some(record)) if record.offset() == offset => Ok(Some(record)),
-            Ok(Some(_later_record)) => Ok(None),
-            Ok(None) => Err(ClientError::Closed),
+            Ok(Some(_) | None) => Ok(None),
             Err(ConsumeError::Refused { refusal, .. }) if refusal.reason == Reason::OffsetOutOfRange => Ok(None),
             Err(ConsumeError::Refused { refusal, .. }) => Err(ClientError::Refused(refusal)),
             Err(error) => Err(ClientError::Protocol(error.to_string())),

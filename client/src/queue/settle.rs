@@ -79,7 +79,7 @@ pub(super) fn settle(queue: &Queue, all: Vec<(Receipt, Settle)>) -> BoxFuture<'_
         | Settle::Release { after: delay } = settle
             && let Some(topic) = queue.known_watch(receipt.topic)
         {
-            // The check only counts and logs a delay so long that retention will remove the record first.
+            // This only counts and logs. The window, or a queue's leader, shortens the delay.
             let retention = topic.view().retention;
             queue.shared.long_delays.check(&topic.name, retention, *delay);
         }

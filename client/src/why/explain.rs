@@ -6,13 +6,18 @@
 
 use std::time::Duration;
 
+use busbar_delivery::queue_state::Removed;
 use busbar_proto::{
+    Offset,
     ops::{KafkaGroup, Obstacle, RecordInspection, RecordStage},
     policy::PolicyRef,
     v1::describe_group_response::Partition,
 };
 
 use super::report::{DeliveryState, GroupDelivery, RecordPresence};
+
+const REMOVED: &str = "it was removed before the group finished it";
+const MAYBE_REMOVED: &str = "retention removed unfinished records around it, and it may be one of them";
 
 /// What the partition says about a record.
 #[derive(Clone, Copy, Debug)]
@@ -55,16 +60,16 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
     let is_in_memory = delivery.is_live && stage != RecordStage::Unread;
     let is_stage_known = stage != RecordStage::Unspecified;
     let (state, detail) = if stage == RecordStage::Done && record.is_removed() && !delivery.is_queue {
-        // A group's commit does not say which of the records below it were removed unfinished.
-        (DeliveryState::Done, "the group is past it: it was acknowledged, skipped, or removed while unfinished")
+        // A settled dead letter is erased with its original, so the search for one proves nothing.
+        (DeliveryState::Done, "the group is past it, and no loss is recorded: it was acknowledged, skipped or given up")
     } else if stage == RecordStage::Done {
         describe(stage)
     } else if !is_in_memory && record.presence == RecordPresence::HeldBack {
         (DeliveryState::Waiting, "an open transaction holds it back")
     } else if !is_in_memory && record.is_removed() && is_stage_known {
-        (DeliveryState::Removed, "it was removed before the group finished it")
+        (DeliveryState::Removed, REMOVED)
     } else if delivery.is_queue && record.is_removed() && !is_stage_known {
-        (DeliveryState::Unknown, "retention removed unfinished records around it, and it may be one of them")
+        (DeliveryState::Unknown, MAYBE_REMOVED)
     } else if !is_in_memory && record.due_in().is_some() {
         delivery.wait = record.due_in();
         describe(RecordStage::NotDue)
@@ -83,6 +88,20 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
         delivery.detail += "; a later record with its key cancels this timer, unless it was delivered before";
     }
     add_particulars(delivery, stage, inspection);
+}
+
+/// Corrects the state of a record that the group has passed only because it was gone.
+pub(super) fn explain_loss(delivery: &mut GroupDelivery, partition: &Partition, offset: Offset) {
+    let Some(loss) = partition.loss.as_ref().filter(|_| delivery.state == DeliveryState::Done) else { return };
+    let removed = Removed::of_group(loss);
+    if removed.exact.contains(offset) {
+        delivery.state = DeliveryState::Removed;
+        REMOVED.clone_into(&mut delivery.detail);
+    } else if offset < removed.inexact_end {
+        // The state stays, so that the record's dead letter is searched for.
+        delivery.unknown.push(MAYBE_REMOVED.to_owned());
+        "the group is past it".clone_into(&mut delivery.detail);
+    }
 }
 
 /// The inspection's stage, corrected for delays. `None` if that needs the record, which could not be read.
@@ -240,6 +259,24 @@ fn describe_obstacle(obstacle: Obstacle) -> Option<&'static str> {
 mod tests {
     use super::*;
     use crate::why::RecordOwner;
+
+    #[test]
+    fn a_record_that_the_group_has_passed_is_removed_if_its_loss_is_recorded() {
+        use busbar_proto::v1::describe_group_response::{Loss, Range};
+
+        let loss = Loss { ranges: vec![Range { start: 10, end: 20 }], inexact_end: 5 };
+        let partition = Partition { loss: Some(loss), ..Partition::default() };
+        for (offset, want, doubts) in [
+            (4, DeliveryState::Done, 1),
+            (9, DeliveryState::Done, 0),
+            (10, DeliveryState::Removed, 0),
+            (20, DeliveryState::Done, 0),
+        ] {
+            let mut delivery = GroupDelivery { state: DeliveryState::Done, ..GroupDelivery::default() };
+            explain_loss(&mut delivery, &partition, Offset::new(offset));
+            assert_eq!((delivery.state, delivery.unknown.len()), (want, doubts), "{offset}");
+        }
+    }
 
     #[test]
     fn the_state_follows_from_the_stage_and_the_stored_record() {

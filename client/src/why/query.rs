@@ -21,7 +21,7 @@ use futures::{StreamExt, future::BoxFuture, stream};
 
 use super::{
     dead_letters::Search,
-    explain::{StoredRecord, explain, explain_kafka},
+    explain::{StoredRecord, explain, explain_kafka, explain_loss},
     report::{DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordReport},
 };
 use crate::{
@@ -289,6 +289,7 @@ impl RecordQuery {
                 delivery.owner = owner(&described, member_id);
                 let dead_letter_topic = inspection.dead_letter_topic.take();
                 explain(&mut delivery, inspection, record);
+                explain_loss(&mut delivery, &partition, Offset::new(self.offset));
                 return Ok((delivery, dead_letter_topic));
             }
             Ok(_) => describe_silence(&delivery).to_owned(),
@@ -311,6 +312,7 @@ impl RecordQuery {
             Ok(Some(kafka)) => explain_kafka(&mut delivery, (&kafka, &partition), self.offset, record),
             _ => self.explain_commit(&mut delivery, &partition, record),
         }
+        explain_loss(&mut delivery, &partition, Offset::new(self.offset));
 
         let is_left_unassigned = delivery.owner.is_none() && !described.members.is_empty();
         if is_left_unassigned && delivery.state == DeliveryState::Waiting {

@@ -1,4 +1,4 @@
-//! A nack's delay that outlasts the topic's retention succeeds, and is reported.
+//! A nack's delay that outlasts the topic's retention is shortened, and reported.
 
 use std::time::Duration;
 
@@ -30,4 +30,20 @@ async fn delays_of_nacks_are_compared_with_the_retention() {
             assert_eq!(consumer.stats().delayed_beyond_retention, expected);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nacked_record_returns_before_the_retention_removes_it() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client().await;
+    let retention = Duration::from_secs(5);
+    let options = TopicOptions { retention_ms: Retention::Limit(5_000), ..TopicOptions::default() };
+    client.ensure_topic("t", options).await.unwrap();
+    let producer = client.producer("t").build().await.unwrap();
+    producer.send(Record::new("a")).await.unwrap().await.unwrap();
+
+    let mut consumer = joined(client.group("g").topics(["t"])).await;
+    next(&mut consumer).await.nack(HOUR).unwrap();
+    let again = tokio::time::timeout(retention, consumer.next()).await.expect("the delay is shortened");
+    assert_eq!(again.unwrap().unwrap().attempt(), 2);
 }

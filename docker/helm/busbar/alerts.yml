@@ -218,6 +218,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.group }} drops records of {{ $labels.topic }}."
+      - alert: BusbarGroupLosesRecords
+        # The counter moves with the group's coordinator, and continues there.
+        expr: max by (job, group, topic) (increase(busbar_group_removed_records_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Retention removes records of {{ $labels.topic }} that group {{ $labels.group }} has not finished."
       - alert: BusbarGroupExpiredUnfinished
         expr: sum by (job) (increase(busbar_expired_unfinished_groups_total[1h])) > 0
         labels: {severity: warning}

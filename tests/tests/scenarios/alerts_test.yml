@@ -38,6 +38,16 @@ tests:
             exp_annotations: {summary: "A group has expired with unfinished records."}
   - interval: 1m
     input_series:
+      - {series: 'busbar_group_removed_records_total{job="b", group="stopped", topic="t"}', values: 0x12 20x8}
+      - {series: 'busbar_group_removed_records_total{job="b", group="recovered", topic="t"}', values: 9x20}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: BusbarGroupLosesRecords
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b, group: stopped, topic: t}
+            exp_annotations: {summary: "Retention removes records of t that group stopped has not finished."}
+  - interval: 1m
+    input_series:
       - {series: 'busbar_queue_dead_letters_failing{job="b", group="stuck", topic="t"}', values: 1x20}
       - {series: 'busbar_group_dead_letters_failing{job="b", group="large", topic="t"}', values: 1x20}
       - {series: 'busbar_queue_oldest_record_age_seconds{job="b", group="stuck", topic="t"}', values: 600x20}

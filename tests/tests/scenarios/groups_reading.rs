@@ -147,7 +147,7 @@ async fn describe_and_sub_tell_which_unread_records_retention_removed() -> anyho
         "{ran:?}"
     );
 
-    let ran = node.run("sub t --group g -n 1 -o json").await?.success()?;
+    let ran = node.run("sub t --group g -n 1 --skip-removed -o json").await?.success()?;
     let offset = ran.json()?["offset"].as_u64().context("no offset")?;
     let warnings = ran.stderr.lines().map(serde_json::from_str).collect::<Result<Vec<serde_json::Value>, _>>()?;
     let removed: u64 = warnings.iter().filter_map(|warning| warning["removed"]["records"].as_u64()).sum();

@@ -224,7 +224,7 @@ async fn entries_of_a_commit_wait_for_the_high_watermark_concurrently() -> anyho
     one.holds(MANY as usize).await?;
     let entry = |claim: v1::Claim| {
         let committed = v1::Committed { offset: 2, ..v1::Committed::default() };
-        v1::commit_request::Entry { claim: Some(claim), committed: Some(committed) }
+        v1::commit_request::Entry { claim: Some(claim), committed: Some(committed), log_start: 0 }
     };
     let entries = one.claims().into_iter().map(entry).collect();
     let request = v1::CommitRequest { group: GROUP.to_owned(), member_id: one.joined.member_id, entries, number: 1 };

@@ -2,7 +2,17 @@
 //! left any pipe, or once its command has succeeded. On a signal the member finishes its records, commits and leaves the
 //! group. A second signal kills the command, or gives back what the pipe holds.
 
-use std::{cell::Cell, future::pending, pin::pin, process::ExitCode, sync::OnceLock, time::Duration};
+use std::{
+    cell::Cell,
+    future::pending,
+    pin::pin,
+    process::ExitCode,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::Context;
 use busbar_client::{
@@ -145,8 +155,9 @@ fn check_queue_flags(args: &Args, group: &TopicName) -> Result<(), UsageError> {
     conflicts::check_queue(group, args.from.unwrap_or_default(), &settings)
 }
 
-/// A member that reads what `args` selects, and reports its events on stderr.
-fn member_builder(client: &Client, args: &Args, group: &str) -> GroupBuilder {
+/// A member that reads what `args` selects, and reports its events on stderr. `lost` counts the unfinished records
+/// that a trim or retention has removed.
+fn member_builder(client: &Client, args: &Args, group: &str, lost: Arc<AtomicU64>) -> GroupBuilder {
     let topics = std::iter::once(&args.topic).chain(&args.other_topics);
     let mut builder = client.group(group).topics(topics).from(args.from.unwrap_or_default());
     builder = args.priority.apply(builder);
@@ -159,7 +170,10 @@ fn member_builder(client: &Client, args: &Args, group: &str) -> GroupBuilder {
 
     let output = args.output;
     if !args.group.queue {
-        builder = builder.on_removed(move |removed| report_removed(removed, output));
+        builder = builder.on_removed(move |removed| {
+            lost.fetch_add(removed.records, Ordering::Relaxed);
+            report_removed(removed, output);
+        });
     }
     let notices = Notices::new(output);
     builder.on_event(move |event| notices.report(event))
@@ -193,7 +207,8 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
 
     let pipe = if args.group.exec.is_none() { Pipe::of_stdout().context("can't watch stdout")? } else { None };
     let client = args.connect().await?;
-    let builder = member_builder(&client, &args, group.as_str());
+    let lost = Arc::new(AtomicU64::new(0));
+    let builder = member_builder(&client, &args, group.as_str(), lost.clone());
 
     let matched = OnceLock::new();
     let joining = async {
@@ -258,6 +273,7 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
     if has_idled.get() {
         require_no_retry(&failed, &member).await?;
     }
+    require_no_loss(&args, lost.load(Ordering::Relaxed))?;
 
     if done == 0 && args.until.is_some() {
         mistakes::check_filter(&client, &args).await;
@@ -308,6 +324,16 @@ async fn require_no_retry(failed: &FailedRecords, member: &GroupHandle) -> anyho
         Some(failure) => anyhow::bail!("--idle has ended the run before a failed record was finished: {failure}"),
         None => Ok(()),
     }
+}
+
+/// Fails a run with an end that has passed removed records, because a script would take it for complete.
+fn require_no_loss(args: &Args, lost: u64) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        lost == 0 || args.skip_removed || !args.has_end(),
+        "a trim or retention removed records before the group had finished them ({lost} in all); the group has gone on \
+         behind them, and --skip-removed accepts that"
+    );
+    Ok(())
 }
 
 /// The JSON form of the warning about removed records.

@@ -96,7 +96,9 @@ pub(crate) struct Args {
     until: Option<until::Until>,
     /// Go on with a warning if a trim or retention has removed the next records [default: exit with 1, except with
     /// --from latest]
-    #[arg(long, conflicts_with = "GroupArgs")]
+    ///
+    /// A group always goes on. Without this flag, a run with --until, --idle or --count then exits with 1 at its end.
+    #[arg(long, conflicts_with = "queue")]
     skip_removed: bool,
     /// Only this partition [default: all; records are ordered within a partition]
     #[arg(long, value_name = "N", conflicts_with = "group")]

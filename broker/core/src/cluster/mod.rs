@@ -10,6 +10,7 @@
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `known_bounds` | the bounds of any partition, from the local replica or the leader's report |
 //! | `unfinished`, `surveyed`, `due_times` | the records of a partition that a group has not finished, and which of them are lag |
+//! | `losses` | the unfinished records that a trim or retention has taken from a group |
 //! | `in_sync` | which followers have caught up with this node |
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
@@ -45,6 +46,7 @@ pub(crate) mod isolation;
 pub(crate) mod known_bounds;
 pub mod leaders;
 pub mod local_node;
+pub(crate) mod losses;
 pub mod move_rate;
 pub(crate) mod node_removal;
 pub(crate) mod placement;

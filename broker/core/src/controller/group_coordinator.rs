@@ -20,7 +20,7 @@ use busbar_proto::{GroupName, MemberId, PartitionId, Refusal, Term, TopicName, p
 use super::{group_expiry, transactions};
 use crate::{
     cluster::{
-        LocalNode, floor,
+        LocalNode, floor, losses,
         shard_topics::{forget_purged, topic_updates},
     },
     env::clock::Downtime,
@@ -70,6 +70,7 @@ impl GroupCoordinator {
                     () = self.run_term(&shard, term) => {}
                     () = self.expire_workers(&shard) => {}
                     () = group_expiry::run(&self.node, &shard) => {}
+                    () = losses::watch(&self.node, &shard) => {}
                 }
 
                 shard.deliveries().lock().retain(&BTreeSet::new());

@@ -16,6 +16,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::{
+    age_limit::AgeLimit,
     outage::{self, Ack, Nack},
     state::WAIT_MAX,
     window::{BackoffPolicy, Clock, LEASE_EXPIRED, POSTPONEMENT_MIN},
@@ -53,6 +54,7 @@ pub(crate) struct QueuePartition {
     pub(crate) backlog: Backlog,
     pub(crate) gate: Gate,
     pub(crate) is_shard_full: bool,
+    pub(crate) age_limit: AgeLimit,
     /// Unset while the partition's twin has the turn; see `service/queues/turns.rs`.
     pub(crate) has_turn: bool,
     /// The charges for records that were handed back untried, until the partition's task refunds them.
@@ -75,6 +77,7 @@ impl QueuePartition {
             backlog: Backlog::new(committed, settings, clock),
             gate: Gate::new(rules),
             is_shard_full: false,
+            age_limit: AgeLimit::default(),
             has_turn: true,
             refunds: Vec::new(),
             dead_letter_error: None,
@@ -550,8 +553,12 @@ impl QueuePartition {
             let is_cut = is_crowded && reason.len() > SHORT_REASON_BYTES;
             if is_cut { reason[..reason.floor_char_boundary(SHORT_REASON_BYTES)].into() } else { reason }
         };
+        let age_limit = self.age_limit;
         self.backlog.jobs.change(offset, |job| {
-            job.phase = Phase::Backoff { until: clock.now + after.min(WAIT_MAX), cause };
+            // A job that an earlier leader has leased may not be read yet.
+            let timestamp_ms = job.record.as_ref().map_or(i64::MAX, |record| record.timestamp_ms);
+            let delay = age_limit.shorten(after.min(WAIT_MAX), timestamp_ms, job.first_ms, clock.shared_ms);
+            job.phase = Phase::Backoff { until: clock.now + delay, cause };
             job.attempts = job.attempts.saturating_sub(u32::from(attempt == Attempt::Uncounted));
             job.failure = reason.map(|reason| (shorten(reason), clock.unix_ms));
         });

@@ -153,6 +153,7 @@ pub(super) fn commit_request(
     request: CommitRequest,
 ) -> Result<CommitOffsets, Refusal> {
     let group = validate::group_name(&request.group)?;
+    let log_starts = request.entries.iter().map(|entry| busbar_proto::Offset::new(entry.log_start)).collect();
     let entries = match convert::commit_entries(request.entries) {
         Ok(entries) => entries,
         Err(invalid) => {
@@ -163,7 +164,7 @@ pub(super) fn commit_request(
     };
     let member = MemberId::new(request.member_id);
     let number = CommitNumber::new(request.number);
-    Ok(CommitOffsets { group, member, number, entries })
+    Ok(CommitOffsets { group, member, number, entries, log_starts })
 }
 
 /// Returns false if the member has disconnected.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    Committed, GroupShard, Outcome, PartitionKey, ResetEntry, TopicView, active, filter,
+    Committed, GroupShard, Loss, Outcome, PartitionKey, ResetEntry, TopicView, active, filter, loss,
     offsets::{check_committed, reset},
     state::GROUP_BYTES,
 };
@@ -68,6 +68,13 @@ pub enum Edit {
         /// The proposer's time, from which the group's expiry counts.
         now_ms: i64,
     },
+    /// Stores what a trim or retention has taken from a group. The coordinator proposes it. Needs feature level 15.
+    RecordLosses {
+        /// The group.
+        group: GroupName,
+        /// Each partition's whole loss, which replaces one that has an earlier end.
+        losses: BTreeMap<PartitionKey, Loss>,
+    },
 }
 
 /// The arguments of [`Edit::Replace`].
@@ -94,6 +101,7 @@ variants!(Edit {
     4 => Rewind { group, entries, kept, force, topics },
     5 => Expire { group, before_ms, only_if_empty },
     6 => SetFilter { group, text, now_ms },
+    7 => RecordLosses { group, losses },
 });
 
 impl Committed {
@@ -111,6 +119,7 @@ pub(super) fn apply(shard: &mut GroupShard, edit: Edit) -> Result<Outcome, Refus
         Edit::Create { group, now_ms } => create(shard, &group, now_ms),
         Edit::Replace(replacement) => replace(shard, replacement),
         Edit::SetFilter { group, text, now_ms } => filter::set(shard, &group, text, now_ms),
+        Edit::RecordLosses { group, losses } => loss::record(shard, &group, losses),
         Edit::Rewind { group, entries, kept, force, topics } => reset(shard, &group, &entries, &kept, force, &topics),
         Edit::PostponeExpiry { group, now_ms } => {
             shard.require(&group)?;

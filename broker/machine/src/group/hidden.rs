@@ -15,7 +15,7 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, TopicId, limits};
 use bytes::BytesMut;
 
 use super::{
-    Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Pass, Position, Topic, TopicInfo,
+    Committed, Group, GroupShard, Loss, Membership, Outcome, PartitionKey, Pass, Position, Topic, TopicInfo,
     kafka::OffsetMetadata, pending::PendingOffsets, queue::Totals,
 };
 use crate::{
@@ -51,16 +51,17 @@ struct HiddenOffset {
     metadata: Option<OffsetMetadata>,
     negative_offset: Option<i64>,
     passes: Vec<Pass>,
+    loss: Option<Box<Loss>>,
 }
 
 fields!(HiddenTopic { partitions, bytes });
 fields!(Hidden { offsets, pending, totals });
-fields!(HiddenOffset { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes });
+fields!(HiddenOffset { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss });
 
 impl HiddenOffset {
     /// `None` if the position has no offset.
     fn of(position: &Position) -> Option<Self> {
-        let Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, .. } =
+        let Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss, .. } =
             position.clone();
         let has_offset = committed.is_some() || negative_offset.is_some();
         has_offset.then_some(Self {
@@ -71,13 +72,14 @@ impl HiddenOffset {
             metadata,
             negative_offset,
             passes,
+            loss,
         })
     }
 
     fn position(self) -> Position {
-        let Self { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes } = self;
+        let Self { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss } = self;
         let free = Position::default();
-        Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, ..free }
+        Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss, ..free }
     }
 }
 

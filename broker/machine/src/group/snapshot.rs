@@ -18,13 +18,14 @@
 //!   hidden: the hidden topics, and for each group its hidden offsets
 //!   passes: for each partition of each group [ claim offset state end?(1) [ offset state ] ]
 //!           then, if the claim floor is above 0, for each group: its claim at creation
+//!   losses: for each partition of each group loss?(1) [ records end inexact-end [ start end ] ]
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
 //! raised limits, 7 `transactions`, 8 `queues`, and 9 `lineage`. The lowest version that holds the state is written, so
 //! versions 4 and 5 appear only from feature level 3 on, 6 from level 5, 7 from level 6, 8 from level 7, and 9 from 9.
 //! Version 10, from level 11, stands for the limits with reserves and adds `evicted-ids`. Version 11 stands for the
-//! rules of level 14, and adds `filters`. Version 12 stands for those of level 15, and adds `hidden`
-//! and `passes`.
+//! rules of level 14, and adds `filters`. Version 12 stands for those of level 15, and adds `hidden`,
+//! `passes` and `losses`.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -37,7 +38,7 @@ use super::{
     command::{NAME_BYTES_MAX, TOPIC_BYTES_MIN, any_group, committed, key, names, put_committed, put_key, put_names},
     filter, hidden,
     kafka::{self, KafkaGroup},
-    passes,
+    loss, passes,
     pending::PendingOffsets,
     queue::Queue,
 };
@@ -123,6 +124,7 @@ pub(super) fn encode(shard: &GroupShard) -> Bytes {
     if version >= VERSION_OF_LEVEL_15 {
         hidden::put_state(shard, &mut out);
         passes::put_state(shard, &mut out);
+        loss::put_state(shard, &mut out);
     }
     out.freeze()
 }
@@ -240,6 +242,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<GroupShard, DecodeError> {
         shard.limits = ShardLimits::LEVEL_15;
         hidden::read_state(&mut shard, &mut reader)?;
         passes::read_state(&mut shard, &mut reader)?;
+        loss::read_state(&mut shard, &mut reader)?;
     }
 
     shard.groups.iter().for_each(|(name, group)| shard.index.add(name, IndexEntry::of(group)));
@@ -361,6 +364,7 @@ fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
             metadata: _,
             negative_offset: _,
             passes: _,
+            loss: _,
         } = position;
         put_key(out, key);
         put_unsigned(out, holder.map_or(0, MemberId::get));

@@ -75,13 +75,16 @@ pub struct Position {
     pub negative_offset: Option<i64>,
     /// What the group has read since its last resets.
     pub passes: Vec<super::Pass>,
+    /// The unfinished records that a trim or retention has removed.
+    pub loss: Option<Box<super::Loss>>,
 }
 
 impl Position {
     pub(super) fn bytes(&self) -> usize {
         let state = self.committed.as_ref().map_or(0, |committed| committed.state.len());
         let metadata = self.metadata.as_ref().map_or(0, OffsetMetadata::bytes);
-        POSITION_BYTES + state + metadata + super::passes::bytes_of(&self.passes)
+        let loss = self.loss.as_deref().map_or(0, super::Loss::bytes);
+        POSITION_BYTES + state + metadata + super::passes::bytes_of(&self.passes) + loss
     }
 
     fn is_needed(&self) -> bool {

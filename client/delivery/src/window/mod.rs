@@ -89,6 +89,7 @@ pub use self::{
     },
 };
 use crate::{
+    age_limit::AgeLimit,
     delayed_ranges::DelayedRanges,
     dependency::Unavailable,
     ranges::Ranges,
@@ -119,6 +120,7 @@ enum Source {
 #[derive(Debug)]
 pub struct Window<R> {
     policy: Policy,
+    age_limit: AgeLimit,
     /// Every record below this offset is done or spilled.
     done_up_to: Offset,
     /// The records that are done or spilled beyond `done_up_to`.
@@ -241,6 +243,7 @@ impl<R> Window<R> {
             drop_counts: DropCounts::default(),
             pending_dlq: Vec::new(),
             is_canary: false,
+            age_limit: AgeLimit::default(),
             withheld: Vec::new(),
             inherited: history,
             recovery,

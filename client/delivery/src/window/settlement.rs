@@ -27,6 +27,7 @@ use super::{
     postponed,
 };
 use crate::{
+    age_limit::AgeLimit,
     dependency::PROBE_INTERVAL,
     outage::{Ack, Nack, Spared, spared_delay},
 };
@@ -60,6 +61,11 @@ impl<R> Window<R> {
         self.unavailable.succeeded(offset);
         self.finish(offset, Completion::Acked);
         Ok(())
+    }
+
+    /// Sets the limit that shortens the delays of later failures.
+    pub fn set_age_limit(&mut self, limit: AgeLimit) {
+        self.age_limit = limit;
     }
 
     /// Fails the delivery. The record is redelivered after `after`, or after a backoff.
@@ -252,12 +258,15 @@ impl<R> Window<R> {
     /// Schedules the redelivery of a failed record, and returns its time.
     fn back_off(&mut self, offset: Offset, after: Option<Duration>, reason: Arc<str>, clock: &Clock) -> Instant {
         let deliveries = self.entries.get(&offset).map_or(1, Entry::attempts);
-        let wait = after.unwrap_or_else(|| self.policy.backoff.delay(deliveries, clock.random)).min(WAIT_MAX);
+        let mut wait = after.unwrap_or_else(|| self.policy.backoff.delay(deliveries, clock.random)).min(WAIT_MAX);
+        if let Some(entry) = self.entries.get(&offset) {
+            wait = self.age_limit.shorten(wait, entry.timestamp_ms, entry.first_ms, clock.shared_ms);
+        }
         let until = clock.now + wait;
 
         self.unavailable.forget(offset);
         self.schedule_redelivery(offset, until, reason, clock);
-        if after.is_some_and(|requested| requested >= postponed::DELAY_MIN) && self.entries.contains_key(&offset) {
+        if after.is_some() && wait >= postponed::DELAY_MIN && self.entries.contains_key(&offset) {
             self.postponed.in_window.insert(offset);
         }
         until

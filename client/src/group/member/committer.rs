@@ -301,5 +301,5 @@ pub(super) fn entry_of(owned: &AssignedPartition, snapshot: &Snapshot) -> Entry 
     if let Some(tracker) = owned.tracker() {
         tracker.mark(&mut committed);
     }
-    Entry { claim: Some(owned.claim.to_wire()), committed: Some(committed) }
+    Entry { claim: Some(owned.claim.to_wire()), committed: Some(committed), log_start: owned.log_start.get().get() }
 }

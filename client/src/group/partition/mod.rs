@@ -24,7 +24,10 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::window::{Clock, DeliveryId, Snapshot, Stale, Successors, Window};
+use busbar_delivery::{
+    age_limit::AgeLimit,
+    window::{Clock, DeliveryId, Snapshot, Stale, Successors, Window},
+};
 use busbar_proto::{
     Offset,
     backoff::Backoff,
@@ -403,6 +406,9 @@ impl AssignedPartition {
 
         let expired = reader.tick(clock);
         let is_ack = matches!(settlement, Settlement::Ack);
+        if !is_ack {
+            reader.window.set_age_limit(AgeLimit(reader.core.topic.view().retention));
+        }
         let result = reader.dispatcher.settle(&mut reader.window, delivery_id, settlement, clock);
         let is_skipped = reader.skipped_in_flight.remove(&delivery_id.offset);
         let result = result.map_err(|Stale| self.stale(delivery_id, is_skipped));

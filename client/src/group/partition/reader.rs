@@ -16,6 +16,7 @@ use std::{
 };
 
 use busbar_delivery::{
+    age_limit::AgeLimit,
     times::{DELIVER_AT, Times},
     window::{Clock, DeliveryId, DropCounts, NewRecord, Truncated, Window},
 };
@@ -139,6 +140,7 @@ impl PartitionReader {
         solo: SoloAccess,
     ) -> Self {
         let due = DuePages::new(&options.group, &mut window);
+        window.set_age_limit(AgeLimit(core.topic.view().retention));
         Self {
             core,
             dispatcher: Dispatcher::new(owned.claim.partition, owned.control.clone(), &mut window),

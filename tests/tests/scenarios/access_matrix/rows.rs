@@ -114,7 +114,7 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
     let join = member_request::Join { group: "g".into(), topics: vec!["t".into()], instance, ..Default::default() };
     let join = member_request::Join { session_timeout_ms: 300_000, ..join };
     let claim = Some(v1::Claim { topic_id: topic_id.clone(), partition: 0, claim: 1 });
-    let commit = v1::commit_request::Entry { claim, committed: Some(Default::default()) };
+    let commit = v1::commit_request::Entry { claim, committed: Some(Default::default()), log_start: 0 };
     let reset = v1::reset_group_request::Entry { topic_id, partition: 0, offset: 0 };
     rows! {
         "Groups/FindGroup", "group g", v1::FindGroupRequest { group: "g".into() };
@@ -169,7 +169,7 @@ fn transactions(fixture: &Fixture) -> Vec<Row> {
     let mut name = TransactionName::default();
     name.transactional_id = id();
     let claim = Some(v1::Claim { topic_id: topic_id(), partition: 0, claim: 1 });
-    let entries = vec![v1::commit_request::Entry { claim, committed: Some(Default::default()) }];
+    let entries = vec![v1::commit_request::Entry { claim, committed: Some(Default::default()), log_start: 0 }];
     let commit = Some(v1::CommitRequest { group: "g".into(), entries, ..Default::default() });
     rows! {
         "Transactions/InitTransactions", "", InitTransactionsRequest { timeout_ms: 60_000 };

@@ -273,3 +273,25 @@ fn under_key_order_an_evicted_workers_lease_runs_to_its_end() {
     assert_eq!(queue.lease(2, 9), [0]);
     assert_eq!(queue.partition.backlog.jobs.get(Offset::new(0)).unwrap().attempts, 1);
 }
+
+#[test]
+fn no_delay_outlasts_the_age_limit() {
+    let hour = Duration::from_secs(3600);
+    let long_nack = Action::Nack { after: Some(hour), reason: "later".into(), counts: true, blames_record: false };
+    let long_release = Action::Release { after: hour, reason: None };
+    for (kind, action) in
+        [(WorkerKind::Native, long_nack), (WorkerKind::Native, long_release), (WorkerKind::Kafka, nack())]
+    {
+        let mut queue = Fixture::plain(1);
+        queue.rules.kind = kind;
+        queue.rules.backoff = BackoffPolicy { base: hour, cap: hour };
+        queue.partition.age_limit = busbar_delivery::age_limit::AgeLimit(Some(Duration::from_secs(100)));
+        assert_eq!(queue.lease(1, 1), [0]);
+        queue.settle(1, 0, &action);
+
+        queue.advance(Duration::from_secs(89));
+        assert!(queue.lease(1, 1).is_empty(), "{action:?}");
+        queue.advance(Duration::from_secs(2));
+        assert_eq!(queue.lease(1, 1), [0], "{action:?}");
+    }
+}

@@ -21,7 +21,7 @@ use super::{
     stored_offsets::require_resettable,
 };
 use crate::{
-    cluster::{LocalNode, replay_topics, shard_topics::topic_updates},
+    cluster::{LocalNode, losses, replay_topics, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
     raft::network::rpc_client::Callee,
     service::{RequestContext, elections, replica_states, validate},
@@ -283,6 +283,7 @@ impl LedGroups {
             delayed: 0,
             oldest_due: None,
             is_state_left_out: false,
+            loss: position.loss.as_deref().map(losses::described),
         });
 
         let mut response = v1::DescribeGroupResponse {
@@ -306,6 +307,9 @@ impl LedGroups {
         let ResetOffsets { group, entries, force, .. } = request;
         let shard = self.router.led_shard_of_existing(group)?;
         require_resettable(&shard, group, entries.iter().map(|entry| entry.key))?;
+
+        let partitions = entries.iter().map(|entry| (entry.key, Offset::ZERO)).collect();
+        losses::record(&self.node, &shard, group, partitions).await;
 
         let ids: BTreeSet<TopicId> = entries.iter().map(|entry| entry.key.topic).collect();
         let topics = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids));

@@ -10,7 +10,7 @@ use busbar_machine::{
     group::{Command, CommitEntry, Join, Outcome, PartitionKey, PendingCommand, Subscribe},
 };
 use busbar_proto::{
-    CommitNumber, GroupName, MemberId, NodeId, PartitionId, Reason, Refusal, Term, TopicName, TopicSelection, limits,
+    CommitNumber, GroupName, MemberId, NodeId, Offset, PartitionId, Reason, Refusal, Term, TopicName, TopicSelection, limits,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -22,8 +22,8 @@ use super::{
     subscription::Subscription,
 };
 use crate::{
-    cluster::{LocalNode, read_barrier::ReadWait, shard_topics::topic_updates},
-    groups::{bans::Subject, shard::no_leader},
+    cluster::{LocalNode, losses, read_barrier::ReadWait, shard_topics::topic_updates},
+    groups::{Shard, bans::Subject, shard::no_leader},
     service::queues::{coordinator, kind},
     service::{
         RequestContext,
@@ -85,6 +85,8 @@ pub struct CommitOffsets {
     pub member: MemberId,
     pub number: CommitNumber,
     pub entries: Vec<CommitEntry>,
+    /// For each entry, the log start that the member has seen.
+    pub log_starts: Vec<Offset>,
 }
 
 /// Only Kafka clients can be members of a group with a free-text name.
@@ -277,7 +279,7 @@ impl GroupHandler {
         context: &RequestContext,
         request: CommitOffsets,
     ) -> Result<Vec<Result<(), Refusal>>, Refusal> {
-        let CommitOffsets { group, member, number, entries } = request;
+        let CommitOffsets { group, member, number, entries, log_starts } = request;
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
         require_readable(&self.authorizer, context, entries.iter().map(|entry| entry.held.key.topic).collect()).await?;
         let shard = self.router.led_shard(&group)?;
@@ -285,6 +287,7 @@ impl GroupHandler {
         // Check concurrently: each check may wait, and the member's request has a deadline.
         let checks: Vec<_> = entries.iter().map(|entry| self.check_offset(entry)).collect();
         let mut results: Vec<Result<(), Refusal>> = join_all(checks).await;
+        self.record_losses(&shard, &group, &entries, &log_starts).await;
         let valid = entries.into_iter().zip(&results).filter(|(_, checked)| checked.is_ok());
         let proposed: Vec<CommitEntry> = valid.map(|(entry, _)| entry).collect();
 
@@ -313,7 +316,7 @@ impl GroupHandler {
         request: CommitOffsets,
         transaction: InTransaction,
     ) -> Result<(), Refusal> {
-        let CommitOffsets { group, member, number, entries } = request;
+        let CommitOffsets { group, member, number, entries, log_starts } = request;
         self.authorizer.require(context, Access::Transaction(transaction.id.as_str())).await?;
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
         require_readable(&self.authorizer, context, entries.iter().map(|entry| entry.held.key.topic).collect()).await?;
@@ -322,10 +325,19 @@ impl GroupHandler {
         let checks: Vec<_> = entries.iter().map(|entry| self.check_offset(entry)).collect();
         join_all(checks).await.into_iter().collect::<Result<(), Refusal>>()?;
 
+        self.record_losses(&shard, &group, &entries, &log_starts).await;
+
         shard.touch(&group, member);
         let staging = transaction.enlist(&self.node, &shard, &group).await?;
         let stage = PendingCommand::Stage { staging, group, member, number, entries };
         shard.propose(&Command::Pending(Box::new(stage))).await.map(drop)
+    }
+
+    async fn record_losses(&self, shard: &Shard, group: &GroupName, entries: &[CommitEntry], log_starts: &[Offset]) {
+        // A member's word counts only for the offsets that its commit passes.
+        let reported = |(entry, log_start): (&CommitEntry, &Offset)| (entry.held.key, entry.committed.offset.min(*log_start));
+        let partitions = entries.iter().zip(log_starts).map(reported).collect();
+        losses::record(&self.node, shard, group, partitions).await;
     }
 
     /// Refuses an offset beyond the high watermark. This is checked only if this node leads the partition.

@@ -56,6 +56,8 @@ pub(super) struct Figures {
     /// The largest age of the newest finished record, among the partitions with unfinished records.
     finished_age_seconds: f64,
     offset_lag: Lag,
+    /// `None` for a queue.
+    removed: Option<u64>,
 }
 
 impl Figures {
@@ -63,6 +65,7 @@ impl Figures {
         let backlog = &partition.backlog;
         self.due = self.due.saturating_add(backlog.lag);
         self.delayed = self.delayed.saturating_add(backlog.delayed);
+        self.removed = partition.removed.map(|records| records.saturating_add(self.removed.unwrap_or(0)));
         self.is_partial |= !partition.has_leader;
         self.has_known_partition |= partition.has_leader || partition.bounds.is_some();
         self.ages.extend(age_seconds.map(|age| (partition.key.partition, age)));
@@ -185,6 +188,11 @@ impl GroupMetrics {
         let help = "The age of the oldest record that is due and unfinished, by its timestamp or delivery time; 0 without \
                     one, and absent while the age is unknown.";
         out.gauges("busbar_group_behind_seconds", help, behind);
+
+        let removed = series.iter().filter_map(|(labels, lag, _)| Some((labels.clone(), lag.removed?)));
+        let help = "Records that a trim or retention removed before the group had committed them as finished. Offsets \
+                    without a record count too. Queues have `busbar_queue_dropped_records_total` instead.";
+        out.counters("busbar_group_removed_records_total", help, removed);
 
         let records = series.iter().map(|(labels, lag, _)| (labels.clone(), lag.offset_lag.records));
         let help = "Records that are due and unfinished, between the committed offsets and the last readable records. \

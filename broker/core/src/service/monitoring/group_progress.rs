@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::group::{Committed, Group, GroupShard, PartitionKey};
+use busbar_machine::group::{Committed, Group, GroupShard, Loss, PartitionKey};
 use busbar_proto::{GroupName, TopicName};
 
 use super::group_metrics::SERIES_MAX;
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, losses},
     partition::readable_end::LagBounds,
     service::groups::{
         lag::{self, Backlog, Unfinished},
@@ -29,11 +29,15 @@ pub(super) struct PartitionProgress {
     /// `None` for a Kafka consumer group, which ignores delivery times.
     pub(super) unfinished: Option<Unfinished>,
     pub(super) backlog: Backlog,
+    /// The unfinished records that a trim or retention has removed. `None` for a queue, which counts them itself.
+    pub(super) removed: Option<u64>,
 }
 
 /// A copy of what a group reads, because a shard can't apply commands while it is locked.
 struct Positions {
     commits: BTreeMap<PartitionKey, Option<Committed>>,
+    /// `None` for a queue.
+    losses: Option<BTreeMap<PartitionKey, Box<Loss>>>,
     /// The topics that are assigned to Kafka members. `None` unless the group is a Kafka group.
     kafka_topics: Option<BTreeSet<TopicName>>,
 }
@@ -45,7 +49,9 @@ impl Positions {
             let assigned = kafka.members(machine.topics()).into_iter().flat_map(|member| member.partitions);
             assigned.filter(|(_, partitions)| !partitions.is_empty()).map(|(topic, _)| topic).collect()
         });
-        Self { commits, kafka_topics }
+        let losses = group.partitions().iter().filter_map(|(key, position)| Some((*key, position.loss.clone()?)));
+        let losses = group.queue().is_none().then(|| losses.collect());
+        Self { commits, losses, kafka_topics }
     }
 
     /// The partitions that count towards the group's lag.
@@ -128,7 +134,11 @@ pub(super) fn for_each_group(
                     node.due_times.with(key, |times| unfinished.backlog(times, now_ms))
                 };
                 let unfinished = (!is_kafka_group).then_some(unfinished);
-                partitions.push(PartitionProgress { key, committed, has_leader, bounds, unfinished, backlog });
+                let removed = positions.losses.as_mut().map(|recorded| {
+                    let recorded = recorded.remove(&key).map(|loss| *loss).unwrap_or_default();
+                    losses::count(&recorded, committed.as_ref(), bounds)
+                });
+                partitions.push(PartitionProgress { key, committed, has_leader, bounds, unfinished, backlog, removed });
             }
             visit(&name, partitions);
         }

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::age_limit::AgeLimit;
 use busbar_machine::{
     catalog::Topic,
     group::{
@@ -208,6 +209,11 @@ impl Leader {
         self.read_settings(|settings| settings.of_partition(self.topic.as_str()))
     }
 
+    fn age_limit(&self) -> AgeLimit {
+        let limits = self.handle.batches.replica.config().retention_at(self.shared.node.clock.unix_ms());
+        AgeLimit(limits.ms.map(Duration::from_millis))
+    }
+
     /// Goes on from the last commit, and returns the shard's Raft group.
     async fn take_over(&self, Opener { start, rules }: Opener) -> Result<GroupId, Refusal> {
         let node = &self.shared.node;
@@ -222,6 +228,7 @@ impl Leader {
 
         let mut partition = QueuePartition::new(&claimed.committed, settings, rules, &clock);
         partition.backlog.totals = claimed.totals;
+        partition.age_limit = self.age_limit();
         partition.gate.topic = self.handle.key.topic;
         partition.gate.canary = current_canary(node, &self.queue.name, claimed.canary);
         let partitions = node.catalog.read(|all| all.topics().by_id(self.handle.key.topic).map(Topic::partition_count));
@@ -506,6 +513,7 @@ impl Leader {
         self.require_same_name()?;
         self.handle.batches.remove_old(now);
         let settings = self.settings();
+        let age_limit = self.age_limit();
 
         let mut state = self.queue.state.lock();
         let has_waiter = state.has_waiter_for(self.handle.key);
@@ -526,6 +534,7 @@ impl Leader {
         }
 
         partition.backlog.configure(settings);
+        partition.age_limit = age_limit;
         if self.handle.batches.has_timers() {
             partition.backlog.sweep_timers(replica.bounds().1, now);
         }

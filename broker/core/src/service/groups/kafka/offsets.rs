@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     cluster::{
+        losses,
         read_barrier::ReadWait,
         shard_topics::{show_undeleted, topic_updates},
     },
@@ -218,6 +219,9 @@ async fn commit_to(
     {
         return Ok(with_outcome(entries, Err(refusal.into())));
     }
+
+    let partitions = valid.iter().map(|entry| (entry.key, Offset::ZERO)).collect();
+    losses::record(&groups.node, &led.shard, &led.name, partitions).await;
 
     if let Some(transaction) = transaction {
         let enlisted = transaction.enlist(&groups.node, &led.shard, &led.name).await;
