@@ -8,8 +8,9 @@
 
 use std::time::Duration;
 
-/// A shortened delay ends a tenth of the limit early, and at most this early. That is the handler's time.
-const MARGIN_MAX: Duration = Duration::from_secs(3600);
+/// A shortened delay ends early by this fraction of the limit. The handler needs time, and a postponed record may be
+/// late by a thirty-second of its delay.
+const MARGIN_DIVISOR: u32 = 10;
 /// A release uses up no delivery, so its redeliveries need a pause.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 
@@ -21,7 +22,7 @@ impl AgeLimit {
     /// The part of `delay` that a record may wait. `first_ms` is the time of its first delivery, or 0 if that is unknown.
     pub fn shorten(self, delay: Duration, timestamp_ms: i64, first_ms: i64, now_ms: i64) -> Duration {
         let Some(limit) = self.0 else { return delay };
-        let margin = (limit / 10).min(MARGIN_MAX);
+        let margin = limit / MARGIN_DIVISOR;
         let time_left = |stored_ms: i64| {
             let age = Duration::from_millis(now_ms.saturating_sub(stored_ms).max(0).unsigned_abs());
             limit.checked_sub(age).filter(|left| !left.is_zero())

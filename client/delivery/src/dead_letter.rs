@@ -24,6 +24,8 @@ pub const ORIGINAL_HEADER: &str = "busbar-dlq-original";
 /// The header of a replayed record that holds the dead letter's `TOPIC/PARTITION/OFFSET`. Each replay adds one, so a
 /// record that fails repeatedly shows its history.
 pub const REPLAYED_HEADER: &str = "busbar-dlq-replayed";
+/// The header of a replayed record that holds the offset of its journal entry.
+pub const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
 
 /// The batch limit that the dead letters and the replays of a topic with this limit need.
 pub fn batch_limit_for(origin_batch_bytes: u32) -> u32 {

@@ -1,7 +1,7 @@
 //! The text of a replay journal's entries, and which dead letters they have settled. Pure.
 //!
 //! The client writes the journal, and its module of that name explains the entries. A broker reads one before it
-//! purges a dead-letter topic.
+//! purges a dead-letter topic, and to erase the settled dead letters.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,16 @@ use crate::ranges::Ranges;
 
 /// The target of discarded dead letters. No topic can have this name.
 pub const DISCARDED: &str = "(discarded)";
+
+/// The target of dead letters whose record another dead letter replays. No topic can have this name.
+pub const REPEATED: &str = "(repeated)";
+
+/// The header of an entry with its target's id.
+pub const TARGET_ID_HEADER: &str = "busbar-dlq-target-id";
+
+/// The header that says where the previous entry's records end in their topic: its id, a space, and an offset for each
+/// partition with commas between them.
+pub const STORED_HEADER: &str = "busbar-dlq-stored";
 
 /// The prefix of a [`Line::Left`].
 pub const LEFT: &str = "left ";

@@ -105,6 +105,7 @@ impl Broker {
     pub fn new(node: Arc<LocalNode>) -> Self {
         let audit = Audit::start(&node);
         node.tasks.spawn("trash", super::trash::Sweeper::new(node.clone(), audit.clone()).run());
+        node.tasks.spawn("settled letters", super::settled::sweep(node.clone()));
         let rollbacks = Rollbacks::new(node.clone(), audit.clone());
         let authenticator = Arc::new(Authenticator::new(node.clone(), audit.clone()));
         let authorizer = Authorizer::start(node.clone(), authenticator.clone(), audit.clone());

@@ -30,6 +30,7 @@
 //! | [`settings`] | applies and exports a file of settings |
 //! | `users` | administration of users; the caller's identity |
 //! | `trash` | moves topics into the trash, and purges them |
+//! | `settled` | erases the settled dead letters and the finished replays whose originals are gone |
 //! | `restore` | restores from the bucket of another cluster |
 //! | `relations` | a topic's owners and ancestors |
 //! | `linking`, `pattern_exclusion` | links a chosen topic to its owners, which keeps it out of patterns |
@@ -80,6 +81,7 @@ mod replica_states;
 mod restore;
 pub mod safe_stop;
 pub mod settings;
+mod settled;
 pub mod topic_configs;
 pub mod topic_lookup;
 mod topic_matching;

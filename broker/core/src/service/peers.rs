@@ -194,6 +194,9 @@ impl PeerHooks for PeerHandler {
             if request.question() == SurveyQuestion::Unsettled {
                 return trash::survey_unsettled(&node, topic, topic_id(&request.journal_id)?, &request.ranges).await;
             }
+            if request.question() == SurveyQuestion::Copies {
+                return super::settled::survey_copies(&node, topic, &request.ranges).await;
+            }
             Ok(survey::respond(&node, topic, &request).await)
         })
     }

@@ -1,4 +1,4 @@
-//! Gives up dead letters. A log can't delete single records, so the replay journal marks the dead letters as discarded.
+//! Gives up dead letters. The replay journal marks them as discarded, and the brokers erase them with their originals.
 //!
 //! A dead letter is *pending* until it is replayed or discarded.
 
@@ -34,8 +34,8 @@ pub struct DiscardReport {
 
 impl DeadLetters {
     /// Marks the pending dead letters that `filter` selects as discarded, so that [`DeadLetterFilter::pending`] leaves
-    /// them out. The records stay in the topic, and a replay with [`DeadLetterFilter::all`] still publishes them. A
-    /// discard takes the right to publish to or manage their original topic.
+    /// them out. The records stay in the topic as long as their originals do, and until then a replay with
+    /// [`DeadLetterFilter::all`] still publishes them. A discard takes the right to publish to or manage their original topic.
     ///
     /// A discard writes the same journal as [`Self::replay`], so the newer of two concurrent calls fences the older.
     ///

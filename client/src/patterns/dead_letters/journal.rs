@@ -31,7 +31,7 @@
 
 use std::{collections::BTreeMap, fmt, ops::Range, str::FromStr};
 
-pub(super) use busbar_delivery::journal::DISCARDED;
+pub(super) use busbar_delivery::journal::{DISCARDED, REPEATED, STORED_HEADER, TARGET_ID_HEADER};
 use busbar_delivery::{
     journal::{LEFT, Line},
     ranges::Ranges,
@@ -44,17 +44,8 @@ use crate::TopicLineage;
 /// The header that holds [`Batch::partitions`].
 pub(super) const PARTITIONS_HEADER: &str = "busbar-dlq-partitions";
 
-/// The header that holds [`Batch::to_id`].
-pub(super) const TARGET_ID_HEADER: &str = "busbar-dlq-target-id";
-
 /// The header that is present if [`Batch::is_corrected`].
 pub(super) const CORRECTED_HEADER: &str = "busbar-dlq-corrected";
-
-/// The header with the offsets in the target topic at which the previous entry's records end.
-pub(super) const STORED_HEADER: &str = "busbar-dlq-stored";
-
-/// The [`Batch::to`] of dead letters whose record another dead letter replays. No topic can have this name.
-pub(super) const REPEATED: &str = "(repeated)";
 
 /// Reading through fewer dead letters than this is cheaper than opening their partition again behind them.
 const SKIPPED_MIN: u64 = 1000;

@@ -1,8 +1,9 @@
 //! Reads a dead-letter topic partition by partition. It reads only the records that exist when it starts, so it
 //! finishes even while more arrive.
 //!
-//! Replayed dead letters stay in their topic. So only the replay journal tells which dead letters were replayed. A
-//! replay writes a journal entry before each group of records, and the next journal record closes that entry.
+//! Replayed dead letters stay in their topic as long as their originals do. So only the replay journal tells which
+//! dead letters were replayed. A replay writes a journal entry before each group of records, and the next journal record
+//! closes that entry.
 
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@
 
 use std::{fmt, ops::Deref, str::FromStr};
 
-pub(super) use busbar_delivery::dead_letter::REPLAYED_HEADER;
+pub(super) use busbar_delivery::dead_letter::{ENTRY_HEADER, REPLAYED_HEADER};
 use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
 use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};
 use bytes::Bytes;
@@ -15,8 +15,6 @@ use crate::{consumer::ConsumedRecord, record::Record};
 
 /// The prefix of every metadata header.
 pub(super) const HEADER_PREFIX: &str = "busbar-dlq-";
-/// The header of a replayed record that holds the offset of its journal entry.
-pub(super) const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
 /// The header of a record in a replay topic whose origin is compacted, and of a journal entry for a compacted topic.
 /// It holds a [`Checked`].
 pub(super) const CHECKED_HEADER: &str = "busbar-dlq-checked";

@@ -71,8 +71,8 @@ impl DeadLetters {
     ///
     /// The records travel through the *replay topic* `<topic>.for-group.<group>.replay`, which the first replay
     /// creates. That takes the right to publish to the original topic. Each record gains the header
-    /// `busbar-dlq-replayed` with the dead letter's location. The dead letters stay in their topic, and the journal
-    /// `<topic>.replays` records the replay.
+    /// `busbar-dlq-replayed` with the dead letter's location. The journal `<topic>.replays` records the replay. A dead
+    /// letter and its replay are erased once the group has finished that, and retention has removed the original.
     ///
     /// A dead letter finds its topic by the id, also after a rename or a restore. The report counts those that need no
     /// replay: [repeats](ReplayReport::repeated), [superseded](ReplayReport::superseded) ones, and those whose record

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, losses, read_barrier::ReadWait, shard_topics::topic_updates},
-    groups::{Shard, bans::Subject, shard::no_leader},
+    groups::{bans::Subject, shard::no_leader},
     service::queues::{coordinator, kind},
     service::{
         RequestContext,
@@ -287,7 +287,8 @@ impl GroupHandler {
         // Check concurrently: each check may wait, and the member's request has a deadline.
         let checks: Vec<_> = entries.iter().map(|entry| self.check_offset(entry)).collect();
         let mut results: Vec<Result<(), Refusal>> = join_all(checks).await;
-        self.record_losses(&shard, &group, &entries, &log_starts).await;
+        let partitions = entries.iter().map(|entry| entry.held.key).zip(log_starts).collect();
+        losses::record(&self.node, &shard, &group, partitions).await;
         let valid = entries.into_iter().zip(&results).filter(|(_, checked)| checked.is_ok());
         let proposed: Vec<CommitEntry> = valid.map(|(entry, _)| entry).collect();
 
@@ -325,19 +326,13 @@ impl GroupHandler {
         let checks: Vec<_> = entries.iter().map(|entry| self.check_offset(entry)).collect();
         join_all(checks).await.into_iter().collect::<Result<(), Refusal>>()?;
 
-        self.record_losses(&shard, &group, &entries, &log_starts).await;
+        let partitions = entries.iter().map(|entry| entry.held.key).zip(log_starts).collect();
+        losses::record(&self.node, &shard, &group, partitions).await;
 
         shard.touch(&group, member);
         let staging = transaction.enlist(&self.node, &shard, &group).await?;
         let stage = PendingCommand::Stage { staging, group, member, number, entries };
         shard.propose(&Command::Pending(Box::new(stage))).await.map(drop)
-    }
-
-    async fn record_losses(&self, shard: &Shard, group: &GroupName, entries: &[CommitEntry], log_starts: &[Offset]) {
-        // A member's word counts only for the offsets that its commit passes.
-        let reported = |(entry, log_start): (&CommitEntry, &Offset)| (entry.held.key, entry.committed.offset.min(*log_start));
-        let partitions = entries.iter().zip(log_starts).map(reported).collect();
-        losses::record(&self.node, shard, group, partitions).await;
     }
 
     /// Refuses an offset beyond the high watermark. This is checked only if this node leads the partition.

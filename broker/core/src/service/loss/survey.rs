@@ -150,7 +150,7 @@ pub(in crate::service) async fn respond(
     if outcome.is_err() {
         tracing::debug!("not all partitions were surveyed in time");
     }
-    SurveyRecordsResponse { findings }
+    SurveyRecordsResponse { findings, copies: Vec::new() }
 }
 
 /// `None` if the records can't be read. Cancel safe.
@@ -172,7 +172,7 @@ async fn survey(
 
     let now_ms = node.clock.unix_ms();
     let mut matcher = match request.question() {
-        SurveyQuestion::Unspecified | SurveyQuestion::Unsettled => return None,
+        SurveyQuestion::Unspecified | SurveyQuestion::Unsettled | SurveyQuestion::Copies => return None,
         SurveyQuestion::Expiring => {
             let new_start = start_at_horizon(&replica, request, now_ms).await?.clamp(position, end);
             let records = new_start.distance_from(position);

@@ -99,7 +99,7 @@ pub(in crate::service) async fn survey_unsettled(
             findings.push(SurveyFinding { partition: range.partition, end, records });
         }
     }
-    Ok(SurveyRecordsResponse { findings })
+    Ok(SurveyRecordsResponse { findings, copies: Vec::new() })
 }
 
 /// `None` if the journal can't be understood whole. Cancel safe.

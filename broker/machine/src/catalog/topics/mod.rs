@@ -344,7 +344,13 @@ impl Topics {
 
         topic.require_restored()?;
         let config = change.apply(name, topic.config, level)?;
+        // A default retention is lifted before the topic gets such a link, so that states nothing.
+        let is_chosen = |link: &Link| link.role.is_part_of_owner() && link.tie >= Tie::Approved;
+        let states_forever = level >= FeatureLevel::V15
+            && change.retention_ms == Some(0)
+            && self.ownership().links_of(id).iter().any(is_chosen);
         let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic '{name}' was just looked up") };
+        topic.stated.keeps_all |= states_forever;
         topic.config = config;
         topic.changes.record(number);
         Ok(Changed(Outcome::TopicAltered { id, changes: topic.changes.count() }))

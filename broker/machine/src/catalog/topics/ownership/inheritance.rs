@@ -35,6 +35,10 @@ pub struct Stated {
     /// The largest batch.
     #[serde(skip_serializing_if = "is_default")]
     pub batch_limit: bool,
+    /// That dead letters or replays stay for ever, also the settled ones. The settings can't tell, because such a topic
+    /// has no retention by default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub keeps_all: bool,
 }
 
 /// Where further replicas can go.
@@ -196,6 +200,7 @@ impl Catalog {
         let stated = Stated {
             replicas: topic.config.replicas < least_replicas,
             batch_limit: bytes < least_bytes && bytes != limits::BATCH_BYTES_DEFAULT,
+            keeps_all: false,
         };
         self.topics.by_id.entry(id).and_modify(|topic| topic.stated = stated);
         self.inherit_all(id, spare);
