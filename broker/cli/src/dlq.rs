@@ -48,7 +48,7 @@ enum Command {
     /// It fails if it has to leave some out, unless those are from deleted topics and it has replayed others. The
     /// next replay finishes an interrupted one, even after a crash.
     Replay(ReplayArgs),
-    /// Give up waiting dead letters, so that replays leave them out. The records stay in the topic
+    /// Give up waiting dead letters, so that replays leave them out. They are erased with their originals
     ///
     /// Only `replay --all` publishes a discarded dead letter. An interrupted replay must be finished first.
     Discard(DiscardArgs),

@@ -122,6 +122,29 @@ async fn tens_of_thousands_of_delayed_records_block_nothing_and_arrive_once() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_run_with_an_end_fails_once_after_a_loss_and_why_remembers_it() -> anyhow::Result<()> {
+    let node = Node::start(&[], TopicOptions::default()).await?;
+    node.publish(["done", "lost"].into_iter().map(Record::new)).await?;
+    for group in ["strict", "lenient"] {
+        node.run(&format!("sub t --group {group} --until 1")).await?.success()?;
+    }
+    node.publish(["kept"].into_iter().map(Record::new)).await?;
+    node.run("topic trim t --partition 0 --before 2").await?.success()?;
+
+    let ran = node.run("sub t --group strict --until end").await?;
+    assert_eq!((ran.code, ran.stdout.as_str()), (Some(1), "kept\n"), "{ran:?}");
+    ensure!(ran.stderr.contains("--skip-removed"), "{ran:?}");
+    node.run("sub t --group strict --until end").await?.success()?;
+    node.run("sub t --group lenient --until end --skip-removed").await?.success()?;
+
+    for (offset, want) in [(0, "done"), (1, "removed")] {
+        let report = node.client.admin().why("t", 0, offset).group("strict").run().await?;
+        assert_eq!(report.groups[0].state.as_str(), want, "{report:?}");
+    }
+    node.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an optimised build"]
 async fn describe_and_sub_tell_which_unread_records_retention_removed() -> anyhow::Result<()> {
     let settings = [("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200")];

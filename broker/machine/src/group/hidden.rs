@@ -61,8 +61,17 @@ fields!(HiddenOffset { claim, committed, committed_claim, committed_number, meta
 impl HiddenOffset {
     /// `None` if the position has no offset.
     fn of(position: &Position) -> Option<Self> {
-        let Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss, .. } =
-            position.clone();
+        let Position {
+            claim,
+            committed,
+            committed_claim,
+            committed_number,
+            metadata,
+            negative_offset,
+            passes,
+            loss,
+            ..
+        } = position.clone();
         let has_offset = committed.is_some() || negative_offset.is_some();
         has_offset.then_some(Self {
             claim,
@@ -77,9 +86,20 @@ impl HiddenOffset {
     }
 
     fn position(self) -> Position {
-        let Self { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss } = self;
+        let Self { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss } =
+            self;
         let free = Position::default();
-        Position { claim, committed, committed_claim, committed_number, metadata, negative_offset, passes, loss, ..free }
+        Position {
+            claim,
+            committed,
+            committed_claim,
+            committed_number,
+            metadata,
+            negative_offset,
+            passes,
+            loss,
+            ..free
+        }
     }
 }
 

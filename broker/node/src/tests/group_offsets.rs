@@ -171,6 +171,52 @@ async fn the_lag_includes_the_partitions_that_a_group_has_not_begun() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_groups_loss_is_counted_without_members_and_outlasts_a_commit_or_a_reset() {
+    let node = start_with(|config| config.groups.shards = 1).await;
+    let broker = node.broker();
+    until("the shard has level 15", || broker.shards()[0].read().limits().has_level_15).await;
+    publish(&[broker], TOPIC, b"second").await;
+
+    let reset_native = async |offset| {
+        let entries = vec![group::ResetEntry { key: entry(0, 0, None).key, offset: Offset::new(offset) }];
+        let reset = ResetOffsets::new("native".parse().unwrap(), entries, false);
+        broker.group_admin.reset(&CONTEXT, reset, false).await.unwrap();
+    };
+    let create = Edit::Create { group: "native".parse().unwrap(), now_ms: broker.clock().unix_ms() };
+    let _ = broker.shards()[0].propose(&group::Command::Edit(Box::new(create))).await.unwrap();
+    reset_native(0).await;
+    commit_at(broker, "kafka", broker.clock().unix_ms(), vec![entry(0, 1, None)]).await;
+    commit_at(broker, "finished", broker.clock().unix_ms(), vec![entry(0, 2, None)]).await;
+
+    let are_counted = || {
+        [("native", 2), ("kafka", 1), ("finished", 0)].into_iter().all(|(group, records)| {
+            let line = format!(r#"busbar_group_removed_records_total{{group="{group}",topic="{TOPIC}"}} {records}"#);
+            has_metric(broker, &line)
+        })
+    };
+    let name = TOPIC.to_string();
+    busbar_broker::service::delete_records(broker, &CONTEXT, (&name, 0), Some(Offset::new(2))).await.unwrap();
+    until("the losses are counted", are_counted).await;
+
+    reset_native(2).await;
+    let committer = Committer { identity: Identity::default(), generation: -1, has_epoch: false };
+    let topics = vec![(name, vec![(0, offsets::KafkaOffset { offset: 2, metadata: OffsetMetadata::default() })])];
+    offsets::commit(&broker.kafka_groups, &CONTEXT, "kafka", committer, topics).await.unwrap();
+    until("the losses stay counted", are_counted).await;
+
+    let described = broker.group_admin.describe(&CONTEXT, &"kafka".parse().unwrap(), false).await.unwrap();
+    let partition = &described.partitions[0];
+    assert_eq!(partition.committed.as_ref().unwrap().offset, 2);
+    let lost = &partition.loss.as_ref().unwrap().ranges;
+    assert_eq!(Vec::from_iter(lost.iter().map(|range| (range.start, range.end))), [(1, 2)]);
+
+    let state = broker.shards()[0].read().clone();
+    let decoded = group::GroupShard::decode(&state.encode()).unwrap();
+    assert!(decoded.groups().eq(state.groups()), "a checkpoint has the losses");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stated_retention_of_zero_deletes_no_group() {
     let node = start_with(|config| {
         config.groups.shards = 1;

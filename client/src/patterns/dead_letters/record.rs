@@ -5,8 +5,8 @@
 
 use std::{fmt, ops::Deref, str::FromStr};
 
-pub(super) use busbar_delivery::dead_letter::{ENTRY_HEADER, REPLAYED_HEADER};
 use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
+pub(super) use busbar_delivery::dead_letter::{ENTRY_HEADER, REPLAYED_HEADER};
 use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};
 use bytes::Bytes;
 

@@ -2,6 +2,7 @@
 //! and is not replayed again unless that is requested.
 
 mod changes;
+mod settled;
 
 use std::{
     collections::BTreeMap,

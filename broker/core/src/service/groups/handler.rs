@@ -10,7 +10,8 @@ use busbar_machine::{
     group::{Command, CommitEntry, Join, Outcome, PartitionKey, PendingCommand, Subscribe},
 };
 use busbar_proto::{
-    CommitNumber, GroupName, MemberId, NodeId, Offset, PartitionId, Reason, Refusal, Term, TopicName, TopicSelection, limits,
+    CommitNumber, GroupName, MemberId, NodeId, Offset, PartitionId, Reason, Refusal, Term, TopicName, TopicSelection,
+    limits,
 };
 use bytes::Bytes;
 use futures::future::join_all;

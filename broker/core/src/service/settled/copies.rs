@@ -43,7 +43,8 @@ pub(super) async fn visit(
     let mut from = Offset::ZERO;
     while from < offsets.end() {
         let wanted = offsets.within(from, offsets.end()).take(RANGES_MAX);
-        let ranges = wanted.map(|(start, end)| SurveyedRange { partition, start: start.get(), end: end.get() }).collect();
+        let ranges =
+            wanted.map(|(start, end)| SurveyedRange { partition, start: start.get(), end: end.get() }).collect();
         let response = ask(node, leader, key.topic, ranges).await?;
 
         let end = response.findings.first().map(|finding| Offset::new(finding.end)).filter(|end| *end > from);

@@ -159,8 +159,10 @@ impl Sweeper {
         let pause = ERASURE_PAUSE.min(node.config.retention.erase_within_ms.duration());
         self.paused_until = Some(node.clock.now() + pause);
         let are_letters_gone = erase(node, self.source.topic, erasures.letters).await;
-        for (topic, replays) in erasures.replays.into_iter().filter(|_| are_letters_gone) {
-            erase(node, topic, replays).await;
+        if are_letters_gone {
+            for (topic, replays) in erasures.replays {
+                erase(node, topic, replays).await;
+            }
         }
         Ok(())
     }

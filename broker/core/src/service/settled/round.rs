@@ -183,7 +183,8 @@ impl<'a> Round<'a> {
 
         if self.failed_again.is_none() {
             let topic = self.source.topic;
-            let partitions = self.node.catalog.read(|catalog| catalog.topics().by_id(topic).map(Topic::partition_count));
+            let partitions =
+                self.node.catalog.read(|catalog| catalog.topics().by_id(topic).map(Topic::partition_count));
             let mut found = BTreeSet::new();
             for partition in (0..partitions.unwrap_or(0)).map(PartitionId::new) {
                 let note = |copy: SurveyedCopy| {
@@ -260,7 +261,8 @@ impl<'a> Round<'a> {
 
         let Range { start, end } = offsets;
         let standing = self.groups.get(group).and_then(|standings| standings.get(&key));
-        Ok(standing.is_some_and(|(done, lost)| done.unfinished_within(start, end) == 0 && !lost.may_overlap(start, end)))
+        Ok(standing
+            .is_some_and(|(done, lost)| done.unfinished_within(start, end) == 0 && !lost.may_overlap(start, end)))
     }
 
     /// The first wanted copies at these offsets.
@@ -362,7 +364,8 @@ fn settle_repeats(journal: &Journal, letters: &mut [Letter]) {
 fn standings_of(described: &v1::DescribeGroupResponse) -> Standings {
     let mut standings = Standings::new();
     for partition in described.partitions.iter().filter(|partition| !partition.is_state_left_out) {
-        let Some((topic, committed)) = TopicId::from_slice(&partition.topic_id).zip(partition.committed.as_ref()) else {
+        let Some((topic, committed)) = TopicId::from_slice(&partition.topic_id).zip(partition.committed.as_ref())
+        else {
             continue;
         };
 

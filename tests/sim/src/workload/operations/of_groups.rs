@@ -97,6 +97,8 @@ impl Operator {
         let letters = self.client.dead_letters(name.as_str());
         let pending = DeadLetterFilter::pending();
         let filter = if rng.percent(ONE_GROUP_PERCENT) { pending.of_group(group) } else { pending };
+        // After a trim, the brokers erase a dead letter as soon as its replay is finished.
+        self.insist("read the dead letters", || self.read_letters()).await;
         let report = self.insist("replay", || letters.replay(filter.clone(), None)).await;
         self.note(&format!("has replayed {:?}", report.to));
         // A later action may delete the dead letters that allow these replays.
