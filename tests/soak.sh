@@ -40,6 +40,7 @@ note "Simulated transactions" "$bin/busbar-sim" --transactions --seeds 200
 note "Simulated keys and locks" "$bin/busbar-sim" --keys --seeds 200
 note "Simulated scheduled records" "$bin/busbar-sim" --scheduled --seeds 200 --from 2500
 note "Simulated remote storage" "$bin/busbar-sim" --remote --seeds 200
+note "Simulated erasures" "$bin/busbar-sim" --erasure --seeds 200 --from 2500
 note "Real processes, transfers" "$bin/busbar-chaos" --transfers --kills 30
 note "Long tests" env TEST_PROGRAMS="$CARGO_TARGET_DIR/quick" \
     sh -c 'cargo nextest run --locked --no-default-features --profile soak --run-ignored all --cargo-quiet 2>&1'

@@ -64,6 +64,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     upload-before-sync) option=--drill=power ;;
     status-hides-full-disks) option=--placement ;;
     undelete-forgets-progress) option=--operator=undelete ;;
+    skip-erasure) option=--erasure ;;
     healing-*) option=--healing ;;
     upload-aborted) option='--remote --transactions' ;;
     isolate-after-one-crash) option=--speed=member-killed ;;

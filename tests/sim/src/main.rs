@@ -19,7 +19,7 @@ use busbar_sim::{
     remote::RemoteLoad,
     rng::SimRng,
     rounds::Length,
-    run::{Options, run, run_operations},
+    run::{Options, run, run_erasures, run_operations},
     scale, speed,
     summary::Summary,
     workload::{Action, Load, QueueLoad},
@@ -192,6 +192,9 @@ struct RunArgs {
     #[arg(long, value_enum, value_name = "ACTION,..", num_args = 0..=1, value_delimiter = ',')]
     #[arg(conflicts_with_all = ["drill", "hours"])]
     operator: Option<Vec<Action>>,
+    /// Instead, erase planted records and search all stored bytes; only --seconds, --nodes, --shared, --remote and --only apply
+    #[arg(long, conflicts_with_all = ["drill", "hours", "operator"])]
+    erasure: bool,
     /// Run with this bug planted; with --seeds, stop when it is found
     #[arg(long, value_parser = bug_named)]
     planted: Option<Bug>,
@@ -339,6 +342,7 @@ impl RunArgs {
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
         arguments.extend(self.keys.then(|| "--keys".to_owned()));
         arguments.extend(self.scheduled.then(|| "--scheduled".to_owned()));
+        arguments.extend(self.erasure.then(|| "--erasure".to_owned()));
         arguments.extend(self.healing.then(|| "--healing".to_owned()));
         arguments.extend(self.placement.map(|placement| format!("--placement={placement}")));
         arguments.extend(self.upgrade.map(|upgrade| format!("--upgrade={upgrade}")));
@@ -461,6 +465,7 @@ fn one(args: &Args, seed: u64) -> anyhow::Result<u8> {
     let (summary, story) = match (args.run.drill, args.run.actions()) {
         (Some(drill), _) => drills::run(seed, drill),
         (None, Some(actions)) => run_operations(&args.run.options(seed), actions),
+        (None, None) if args.run.erasure => run_erasures(&args.run.options(seed)),
         (None, None) => {
             let options = args.run.options(seed);
             let outcome = run(&options);

@@ -4,6 +4,7 @@
 mod attrition;
 mod availability;
 mod endings;
+mod erasures;
 mod keys;
 mod operations;
 mod placement;
@@ -18,7 +19,7 @@ use busbar_storage::sim::Loss;
 use futures::FutureExt as _;
 use tokio::task::JoinHandle;
 
-pub use self::operations::run_operations;
+pub use self::{erasures::run_erasures, operations::run_operations};
 use crate::{
     content,
     faults::{self, Fault, FaultInjector, FaultProfile, LastingFault},

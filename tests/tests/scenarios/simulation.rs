@@ -208,6 +208,23 @@ fn calls_on_keys_are_linearizable_and_a_lock_has_one_holder() {
 }
 
 #[test]
+#[ignore = "needs the simulator"]
+fn erased_records_leave_every_file_and_object_and_all_others_survive() {
+    let output = simulate("--seed 1 --nodes 3 --seconds 8 --erasure --remote --json");
+    let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
+    let erased = ["erased-orders", "erased-profiles", "erased-accounts", "erased-jobs"];
+    for count in erased.into_iter().chain(["by-key", "by-offset", "survivors"]) {
+        assert!(summary["operations"][count].as_u64() > Some(0), "{count}: {output}");
+    }
+}
+
+#[test]
+#[ignore = "needs an optimised build"]
+fn erasures_close_amid_crashes_moves_repairs_and_restored_nodes() {
+    assert_eq!(traces("--seeds 12 --seconds 20 --erasure").len(), 12);
+}
+
+#[test]
 #[ignore = "needs an optimised build"]
 fn scheduled_records_are_delivered_on_time_unless_they_are_cancelled() {
     let light_load = "--pause-ms 1500 --policies false --kafka false --transactions=false --queues=false";

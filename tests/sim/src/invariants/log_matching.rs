@@ -1,8 +1,8 @@
 //! Log matching: a term and an index identify one entry and its predecessor, on every node and whether committed or
 //! not. By induction, two logs that share an entry are equal up to it. From the Raft paper, figure 3.
 //!
-//! Only cached entries are checked, because disk reads would change the run. Where compaction or retention
-//! can remove batches from an entry, only what they keep is compared.
+//! Only cached entries are checked, because disk reads would change the run. Where compaction, retention or
+//! an erasure can remove batches from an entry, only what they keep is compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +59,7 @@ impl Invariant for LogMatching {
                 config.retention_bytes.is_some() || config.retention_ms.is_some() || seen.machine.has_bucket();
             // Erasure removes the deleted batches of the first entry, also in a group of one partition.
             let is_trimmed = set.replicas().iter().any(|replica| replica.read_state(|it| it.log_start().get() > 0));
-            let is_rewritten = config.cleanup.compacts() || is_trimmed || set.is_shared() && has_retention;
+            let is_rewritten = config.may_have_gaps() || is_trimmed || set.is_shared() && has_retention;
             if is_rewritten && self.rewritten.insert(set.group_id()) {
                 // The hashes from before a change of the retention include the batches.
                 self.groups.remove(&set.group_id());

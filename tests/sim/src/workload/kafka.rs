@@ -21,15 +21,23 @@ const REPLAY_INTERVAL: Duration = Duration::from_secs(3);
 impl Workload {
     /// A new Kafka client that starts with the node at this address, or with all nodes.
     pub(crate) fn kafka_client(&self, server: Option<String>) -> KafkaClient {
+        self.kafka_client_of(server, std::iter::once(TOPIC).chain(self.load.has_transactions.then_some(RESULTS.name)))
+    }
+
+    /// The same for other topics.
+    pub(super) fn kafka_client_of(
+        &self,
+        server: Option<String>,
+        topics: impl IntoIterator<Item = &'static str>,
+    ) -> KafkaClient {
         let view = self.cluster_view.clone();
         let resolve = move || -> Vec<String> {
             let servers = server.clone().unwrap_or_else(|| view.lock().servers.clone());
             let hosts = servers.split(',').filter_map(|address| address.split(':').next());
             hosts.map(|host| format!("{host}:{}", kafka::PORT)).collect()
         };
-        let topics = std::iter::once(TOPIC).chain(self.load.has_transactions.then_some(RESULTS.name));
         let cluster_id = self.cluster_id.get().cloned();
-        let topics = topics.map(str::to_owned).collect();
+        let topics = topics.into_iter().map(str::to_owned).collect();
         KafkaClient::new(self.network.interface(CLIENTS), Bootstrap { resolve: Box::new(resolve), cluster_id, topics })
     }
 

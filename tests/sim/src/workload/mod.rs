@@ -2,6 +2,7 @@
 //! history, and operators that move partitions, remove lost nodes and change policies.
 
 mod consumer;
+mod erasures;
 mod final_read;
 mod kafka;
 mod keys;
@@ -41,6 +42,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
+    erasures::{Contents, Erasures},
     final_read::read_all,
     keys::{check_keys, read_key_index},
     operations::{Action, Finding, Operations},
