@@ -157,9 +157,9 @@ impl SavedQueue {
         };
 
         let mut saved = Self::default();
-        saved.apply_frame(&mut frames)?;
+        saved.apply_frame(&mut frames, |_, _, _| {})?;
         while !frames.is_empty() {
-            saved.apply_frame(&mut frames)?;
+            saved.apply_frame(&mut frames, |_, _, _| {})?;
         }
 
         saved.retain(offset, Offset::new(u64::MAX));
@@ -211,7 +211,12 @@ impl SavedQueue {
         }
     }
 
-    fn apply_frame(&mut self, from: &mut &[u8]) -> Result<(), StateError> {
+    /// `on_reason` gets each job that is given up: its offset, its reason, and the number of bytes after the reason.
+    fn apply_frame(
+        &mut self,
+        from: &mut &[u8],
+        mut on_reason: impl FnMut(Offset, &str, usize),
+    ) -> Result<(), StateError> {
         self.saved_ms = get_as(from)?;
         for (start, end) in get_ranges(from)?.iter() {
             self.done.insert(start, end);
@@ -224,6 +229,9 @@ impl SavedQueue {
         for _ in 0..get(from)? {
             offset = checked_advance(offset, get(from)?)?;
             let job = get_job(from, self.saved_ms)?;
+            if let SavedStage::GivenUp { reason } = &job.stage {
+                on_reason(offset, reason, from.len());
+            }
             // A delayed record counts as done until it is due.
             self.done.remove(offset);
             if job == SavedJob::default() {
@@ -315,6 +323,25 @@ impl SavedQueue {
         add_runs(&mut whole, waiting);
         if whole.encode(offset).len() <= STATE_BYTES_MAX { whole } else { state }
     }
+}
+
+/// The state with asterisks in place of the reasons of the `selected` offsets, because a reason may quote its record.
+/// That includes the reasons in earlier frames, whose jobs are done by now. `None` if nothing changes.
+///
+/// The length stays the same, so the partition's leader can go on appending to the state.
+pub fn mask_reasons(state: &[u8], selected: impl Fn(Offset) -> bool) -> Option<Bytes> {
+    let (&VERSION, mut frames) = state.split_first()? else { return None };
+    let mut masked = state.to_vec();
+    let mut mask = |offset, reason: &str, bytes_after: usize| {
+        let end = state.len() - bytes_after;
+        // A reason that is not UTF-8 was decoded to another length.
+        let stored = masked.get_mut(end.saturating_sub(reason.len())..end).filter(|stored| **stored == *reason.as_bytes());
+        if let Some(stored) = stored.filter(|_| selected(offset)) {
+            stored.fill(b'*');
+        }
+    };
+    while !frames.is_empty() && SavedQueue::default().apply_frame(&mut frames, &mut mask).is_ok() {}
+    (masked != state).then(|| masked.into())
 }
 
 /// Equal jobs at consecutive offsets, such as those of one lease. They have the same bytes.

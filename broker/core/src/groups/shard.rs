@@ -189,6 +189,13 @@ impl Shard {
         tokio::time::timeout(BARRIER_TIMEOUT, reached).await.unwrap_or(false).then_some(()).ok_or_else(no_leader)
     }
 
+    /// The entry that a replica must apply to have everything that was committed before the call. Fails unless this node
+    /// leads. Cancel safe.
+    pub(crate) async fn read_index(&self) -> Result<u64, Refusal> {
+        self.read_barrier().await?;
+        Ok(self.group.machine().applied().at.index.get())
+    }
+
     /// The progress of the shard's transactions' markers. Lock it after [`Self::read`], not before.
     pub(crate) fn deliveries(&self) -> &Mutex<Deliveries> {
         &self.deliveries

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - no record is finished in silence. One that expires or that retention removes is counted in `totals`, and the caller
-//!   counts the timers that were replaced;
+//!   counts the timers that were replaced. An erased record is no loss, and only its erasure counts it;
 //! - a timer is checked before each lease, and before it expires.
 
 use std::{
@@ -205,6 +205,42 @@ impl Backlog {
         for offset in gone {
             self.jobs.finish(offset);
         }
+    }
+
+    /// The first job within `offsets` for which `may_be_erased` holds.
+    pub(crate) fn first_job(&self, offsets: Range<Offset>, may_be_erased: impl Fn(Offset) -> bool) -> Option<Offset> {
+        if offsets.is_empty() {
+            return None;
+        }
+        self.jobs.within(offsets).map(|(offset, _)| offset).find(|offset| may_be_erased(*offset))
+    }
+
+    /// Finishes the jobs in any phase whose records `chunk` lacks and that `may_be_erased`. The chunk must have been read
+    /// with uncommitted records. Returns the finished jobs.
+    pub(super) fn finish_erased(&mut self, chunk: &Chunk, may_be_erased: impl Fn(Offset) -> bool) -> Vec<Offset> {
+        let offsets = self.jobs.within(chunk.offsets.clone()).map(|(offset, _)| offset);
+        let erased: Vec<Offset> = offsets.filter(|offset| may_be_erased(*offset) && !chunk.has(*offset)).collect();
+        for &offset in &erased {
+            if self.jobs.get(offset).is_some_and(|job| job.lease().is_some() && job.record.is_some()) {
+                self.jobs.finish_leased(offset);
+            } else {
+                self.jobs.finish(offset);
+            }
+        }
+        erased
+    }
+
+    /// Ends the check for erased jobs. The next commit is whole, because earlier ones may have their reasons. Returns
+    /// that commit's version.
+    pub(crate) fn end_erasure(&mut self) -> Version {
+        self.saver.request_rewrite();
+        self.request_count();
+        self.version()
+    }
+
+    /// Has the delayed records counted again, so that an erased one is not taken for a loss to retention later.
+    pub(crate) fn request_count(&mut self) {
+        self.intake.request_count();
     }
 
     /// Turns the records of a read into jobs, and ends the jobs that are expired or can't be decoded.
@@ -407,6 +443,13 @@ impl Backlog {
         }
     }
 
+    /// Marks given-up records as done that are erased. They get no dead letter, and are not lost.
+    pub(crate) fn finish_erased_letters(&mut self, offsets: &[Offset]) {
+        for &offset in offsets {
+            self.jobs.finish(offset);
+        }
+    }
+
     /// Lets all other jobs go on as if the waiting dead letters were stored.
     pub(crate) fn set_letters_aside(&mut self) {
         for offset in self.jobs.index().letters.clone() {
@@ -469,7 +512,7 @@ impl Backlog {
     }
 
     pub(crate) fn is_dirty(&self) -> bool {
-        self.jobs.has_changed() || self.intake.has_changed || self.saver.has_failed()
+        self.jobs.has_changed() || self.intake.has_changed || self.saver.must_rewrite()
     }
 
     /// The snapshot that has all changes so far.
@@ -493,8 +536,9 @@ impl Backlog {
         self.saver.committed(version);
     }
 
+    /// Notes that the last snapshot may be committed or not.
     pub(crate) fn commit_failed(&mut self) {
-        self.saver.failed();
+        self.saver.request_rewrite();
     }
 }
 

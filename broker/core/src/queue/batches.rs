@@ -2,7 +2,9 @@
 //! lease. The batches that were read last stay in memory, so that a batch is decompressed once for many workers. So do
 //! the delayed records that have just become due, which are scattered over the log.
 //!
-//! Invariant: a worker gets only the records that it has leased, byte for byte.
+//! Invariants:
+//! - a worker gets only the records that it has leased, byte for byte;
+//! - a kept batch is used only while the partition's erasures are those under which it was read.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,7 +22,7 @@ use busbar_proto::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::Instant,
 };
 use twox_hash::XxHash64;
@@ -55,6 +57,7 @@ struct Batch {
     header: BatchHeader,
     bytes: Bytes,
     open: Option<Arc<OpenBatch>>,
+    erasure_version: u64,
 }
 
 struct Cache<T> {
@@ -95,7 +98,7 @@ impl<T> Cache<T> {
 #[derive(Default)]
 pub(crate) struct Loaded {
     pub(crate) batches: Vec<Bytes>,
-    /// The offsets that retention or compaction has removed.
+    /// The offsets that retention, compaction or an erasure has removed.
     pub(crate) missing: Vec<Offset>,
 }
 
@@ -115,8 +118,9 @@ pub(crate) struct Batches {
     pub(crate) replica: Arc<Replica>,
     budget: Arc<Semaphore>,
     cache: Mutex<Cache<Batch>>,
-    /// A batch for each record of the last pages.
-    due_records: Mutex<Cache<Bytes>>,
+    /// A batch for each record of the last pages, with its erasure version.
+    due_records: Mutex<Cache<(Bytes, u64)>>,
+    erasure_changes: watch::Receiver<u64>,
     /// The partition is one of a queue's replay topic. A replay is wanted whatever has happened to its key, so it is no
     /// timer.
     pub(crate) has_replays: bool,
@@ -127,6 +131,7 @@ pub(crate) struct Batches {
 impl Batches {
     pub(crate) fn new(replica: Arc<Replica>, budget: Arc<Semaphore>) -> Self {
         Self {
+            erasure_changes: replica.set().erasure_changes(),
             replica,
             budget,
             cache: Mutex::new(Cache::new()),
@@ -157,9 +162,21 @@ impl Batches {
         self.due_records.lock().remove_while(|_, until| until <= now);
     }
 
+    pub(crate) fn remove_all(&self) {
+        self.cache.lock().remove_while(|_, _| true);
+        self.due_records.lock().remove_while(|_, _| true);
+    }
+
+    /// Changes with the partition's erasures. What was read before a change may be hidden after it.
+    pub(crate) fn erasure_version(&self) -> u64 {
+        *self.erasure_changes.borrow()
+    }
+
     /// Batches from the one with `from` on, and the offset up to which the log was searched.
     async fn read(&self, from: Offset, isolation: Isolation, records: usize) -> Result<(Vec<Batch>, Offset), Refusal> {
+        let erasure_version = self.erasure_version();
         let cached = self.cache.lock().by_offset.range(..=from).next_back().map(|(_, batch)| batch.clone());
+        let cached = cached.filter(|batch| batch.erasure_version == erasure_version);
         let cached = cached.filter(|batch| from < batch.header.next_offset() && from >= self.replica.bounds().0);
 
         // A cached batch may have been read as `read_uncommitted`, so only the log knows whether its transaction has
@@ -182,7 +199,7 @@ impl Batches {
             // The cached copy is already decompressed.
             match &cached {
                 Some(batch) if batch.header.base_offset == header.base_offset => batches.push(batch.clone()),
-                _ => batches.push(Batch { header, bytes, open: None }),
+                _ => batches.push(Batch { header, bytes, open: None, erasure_version }),
             }
         }
         Ok((batches, reader.next_offset()))
@@ -192,7 +209,7 @@ impl Batches {
     /// batch can't be decoded.
     async fn open<T: Send + 'static>(
         &self,
-        Batch { header, bytes, open }: &Batch,
+        Batch { header, bytes, open, erasure_version }: &Batch,
         mut read: impl FnMut(&OpenBatch) -> T + Send + 'static,
     ) -> Result<Result<T, OpenError>, Refusal> {
         if let Some(open) = open {
@@ -214,7 +231,7 @@ impl Batches {
         };
         if let Some(open) = to_cache {
             let size = stored_bytes + open.bytes();
-            let batch = Batch { header: *header, bytes, open: Some(open) };
+            let batch = Batch { header: *header, bytes, open: Some(open), erasure_version: *erasure_version };
             self.cache.lock().keep(header.base_offset, batch, size, &self.budget);
         }
         Ok(Ok(result))
@@ -254,6 +271,7 @@ impl Batches {
         let index = self.replica.due_index();
         let asked = DueQuery { ranges, until_ms: query.until_ms, limit: *limit, wants_counts: *wants_counts };
         let stable_end = self.end(Isolation::Committed);
+        let erasure_version = self.erasure_version();
         let found = index.due(asked).await?;
 
         let singles = if found.rows.is_empty() { Vec::new() } else { index.read(&found.rows, PAGE_BYTES_MAX).await? };
@@ -261,7 +279,7 @@ impl Batches {
         for (row, single) in found.rows.iter().zip(singles) {
             let key = DueKey { due_ms: row.due_ms, offset: row.record.offset };
             let record = match single {
-                Some(single) => Some(self.open_due_record(key.offset, single.batch).await?),
+                Some(single) => Some(self.open_due_record(key.offset, single.batch, erasure_version).await?),
                 None => None,
             };
             records.push((key, record));
@@ -280,7 +298,7 @@ impl Batches {
     }
 
     /// Reads a batch that has only the record at `offset`, and keeps it for that record's lease.
-    async fn open_due_record(&self, offset: Offset, batch: Bytes) -> Result<Record, Refusal> {
+    async fn open_due_record(&self, offset: Offset, batch: Bytes, erasure_version: u64) -> Result<Record, Refusal> {
         let has_timers = self.has_timers();
         let read = move |open: &OpenBatch| open.records_from(offset).next().map(|raw| scanned(raw, has_timers));
         let opened = self.replica.set().opener().open(batch.clone(), read).await?;
@@ -294,7 +312,7 @@ impl Batches {
         let size = batch.len() + CACHED_BATCH_OVERHEAD_BYTES;
         if size <= CACHE_BYTES_MAX / 2 {
             // A slice would keep the whole buffer of its read.
-            self.due_records.lock().keep(offset, Bytes::copy_from_slice(&batch), size, &self.budget);
+            self.due_records.lock().keep(offset, (Bytes::copy_from_slice(&batch), erasure_version), size, &self.budget);
         }
         Ok(found.record)
     }
@@ -345,7 +363,7 @@ impl Batches {
             let Some(&first) = offsets.first() else { return Ok(loaded) };
 
             let due_record = self.due_records.lock().by_offset.get(&first).cloned();
-            if let Some(batch) = due_record {
+            if let Some((batch, _)) = due_record.filter(|(_, version)| *version == self.erasure_version()) {
                 loaded.batches.push(batch);
                 offsets = &offsets[1..];
                 continue;

@@ -50,6 +50,10 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
+    pub(crate) fn end(&self) -> Offset {
+        self.offsets.end
+    }
+
     pub(super) fn has(&self, offset: Offset) -> bool {
         self.from(offset).first().is_some_and(|record| record.offset == offset)
     }

@@ -143,7 +143,7 @@ pub(super) struct Job {
     pub(super) is_tried: bool,
     /// The job may have crashed a worker, and is leased only alone.
     pub(super) is_suspect: bool,
-    /// The job is done, and a fault policy delivers the record once more.
+    /// The job is done. A fault policy delivers the record once more, or the record was erased during its lease.
     pub(super) is_duplicate: bool,
     /// A fault policy has had its chance to delay the next delivery.
     pub(super) is_delay_drawn: bool,

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - a job changes only through [`Jobs::update`], so the index always follows from the jobs;
-//! - an offset is done, is a job, or has not been read. Only an injected duplicate is both done and a job;
+//! - an offset is done, is a job, or has not been read. Only a job with `is_duplicate` is both done and a job;
 //! - under key order, all jobs of a key but the first have `is_behind_key` set.
 
 use std::{collections::BTreeSet, ops::Range};
@@ -393,6 +393,17 @@ impl Jobs {
         self.update(offset, |job| {
             job.is_duplicate = true;
             job.holder = None;
+        });
+        self.mark_done(offset, offset.advance(1));
+    }
+
+    /// Marks a leased job as done, and keeps it until its lease ends, with any outcome. Its worker may still be at work,
+    /// so the job keeps its key. And a Kafka worker's other settlements would be refused together with this job's.
+    pub(super) fn finish_leased(&mut self, offset: Offset) {
+        self.unavailable.forget(offset);
+        self.update(offset, |job| {
+            job.is_duplicate = true;
+            job.failure = None;
         });
         self.mark_done(offset, offset.advance(1));
     }

@@ -29,6 +29,7 @@ use super::{
     Action, LeasedRecord, Settled, Settlement, Want, WorkerKind,
     backlog::Backlog,
     gate::{Gate, Injected, Offer},
+    intake::Chunk,
     job::{Job, Lease, Lessee, Pause, Phase},
     jobs::Pick,
     outage::Outage,
@@ -377,7 +378,7 @@ impl QueuePartition {
                     }
                 });
             }
-            // An injected duplicate was acknowledged before, so its outcome does not matter.
+            // The job is done already, so the outcome of this delivery does not matter.
             _ if job.is_duplicate => self.remove(offset),
             Action::Ack | Action::Gap => {
                 self.gate.succeeded(offset, job, clock.now);
@@ -629,7 +630,7 @@ impl QueuePartition {
     }
 
     /// Takes back a leased record that must not be sent. Below `log_start`, [`Backlog::truncate`] will count it.
-    /// Otherwise a later record of its key has replaced it: compaction has removed it, or it is a timer.
+    /// Otherwise it is erased, or a later record of its key has replaced it: compaction has removed it, or it is a timer.
     pub(super) fn remove_missing(&mut self, offset: Offset, log_start: Offset, workers: &mut Workers, clock: &Clock) {
         let Some(job) = self.backlog.jobs.get(offset).filter(|job| job.lease().is_some()) else { return };
         if offset < log_start {
@@ -638,6 +639,13 @@ impl QueuePartition {
         free_worker(job, workers);
         self.remove(offset);
         self.backlog.recheck_from(offset);
+    }
+
+    /// See [`Backlog::finish_erased`].
+    pub(crate) fn finish_erased(&mut self, chunk: &Chunk, may_be_erased: impl Fn(Offset) -> bool) {
+        for offset in self.backlog.finish_erased(chunk, may_be_erased) {
+            self.gate.cancel_probe(offset);
+        }
     }
 
     pub(super) fn close(self, workers: &mut Workers) {

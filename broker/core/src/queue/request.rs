@@ -126,6 +126,8 @@ pub(crate) struct Grant {
     pub(crate) leases: Leases,
     pub(crate) version: Version,
     pub(crate) until: Instant,
+    /// The partition's [`erasure_version`](super::Batches::erasure_version) before the records were read.
+    pub(crate) erasure_version: u64,
     /// Set until the request has begun to pay a rate limit for the leases.
     pub(crate) debtor: Option<Payer>,
 }

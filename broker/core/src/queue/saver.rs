@@ -95,8 +95,8 @@ pub(super) struct Saver {
     base: Option<Base>,
     /// The size of the state as of the last snapshot.
     bytes: usize,
-    /// The last snapshot may not be committed, and no other is in flight.
-    has_failed: bool,
+    /// A whole snapshot is due, even if no job has changed.
+    must_rewrite: bool,
 }
 
 impl Saver {
@@ -104,8 +104,8 @@ impl Saver {
         Self { bytes, ..Self::default() }
     }
 
-    pub(super) fn has_failed(&self) -> bool {
-        self.has_failed
+    pub(super) fn must_rewrite(&self) -> bool {
+        self.must_rewrite
     }
 
     pub(super) fn durable(&self) -> Version {
@@ -143,7 +143,7 @@ impl Saver {
 
         self.bytes = state.len() + if is_appended { self.bytes } else { 0 };
         self.sent = Version(self.sent.0 + 1);
-        self.has_failed = false;
+        self.must_rewrite = false;
         let committed = Committed { offset, state, record_time_ms: source.jobs.newest_ms };
         Snapshot { committed, is_appended, version: self.sent }
     }
@@ -184,9 +184,9 @@ impl Saver {
         self.durable = self.durable.max(version);
     }
 
-    /// Notes that the last snapshot may be committed or not.
-    pub(super) fn failed(&mut self) {
+    /// Makes a snapshot due that replaces the committed state, with all that was appended to it.
+    pub(super) fn request_rewrite(&mut self) {
         self.base = None;
-        self.has_failed = true;
+        self.must_rewrite = true;
     }
 }

@@ -81,6 +81,9 @@ pub(crate) struct LedPartition {
     /// When the shard last confirmed the claim, and whether the shard is to be asked again.
     pub(crate) confirmed_at: Instant,
     pub(crate) needs_check: bool,
+    /// The committed state has no job and no reason of a record that was hidden as of this
+    /// [`Batches::erasure_version`]. `None` until the partition's task has begun.
+    pub(crate) checked_erasures: Option<u64>,
     /// Whether the log has records that the partition's task is about to read.
     pub(crate) is_behind: bool,
     /// When a worker last asked or waited for the partition's records.
@@ -149,6 +152,12 @@ impl QueueState {
         times.any(|at| now < at + time)
     }
 
+    /// Whether an open partition of these topics may have committed a job or a reason of a hidden record.
+    pub(crate) fn may_have_erased_jobs(&self, topics: &[TopicId]) -> bool {
+        let mut slots = self.slots.values().filter(|slot| topics.contains(&slot.handle.key.topic));
+        slots.any(|slot| slot.checked_erasures != Some(slot.handle.batches.erasure_version()))
+    }
+
     /// The principals that a rate limit keeps from leasing records of this partition now.
     pub(crate) fn debtors(&self, key: PartitionKey) -> Vec<Arc<str>> {
         self.debts.keys().filter(|(topic, _)| *topic == key.topic).map(|(_, principal)| principal.clone()).collect()
@@ -184,6 +193,7 @@ impl QueueState {
             last_state: CommitNumber::new(0),
             confirmed_at: now,
             needs_check: false,
+            checked_erasures: None,
             is_behind: true,
             asked_at: None,
             kafka_asked_at: None,
@@ -468,7 +478,9 @@ fn serve(
         let has_suspect = leases.isolation.is_some();
         let is_response_full = room.records == 0 || room.bytes == 0 || has_suspect;
         let version = partition.backlog.version();
-        grants.push(Grant { handle: handle.clone(), leases, version, until: clock.now + rules.lease, debtor });
+        let until = clock.now + rules.lease;
+        let erasure_version = handle.batches.erasure_version();
+        grants.push(Grant { handle: handle.clone(), leases, version, until, erasure_version, debtor });
         if is_response_full {
             break;
         }

@@ -36,21 +36,21 @@ pub struct HiddenTopic {
 /// What one group has stored about a deleted topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hidden {
-    offsets: BTreeMap<PartitionKey, HiddenOffset>,
+    pub(super) offsets: BTreeMap<PartitionKey, HiddenOffset>,
     pending: PendingOffsets,
     totals: BTreeMap<PartitionKey, Totals>,
 }
 
 /// A [`Position`] without its holder and its target.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct HiddenOffset {
+pub(super) struct HiddenOffset {
     claim: ClaimId,
-    committed: Option<Committed>,
+    pub(super) committed: Option<Committed>,
     committed_claim: ClaimId,
     committed_number: CommitNumber,
     metadata: Option<OffsetMetadata>,
     negative_offset: Option<i64>,
-    passes: Vec<Pass>,
+    pub(super) passes: Vec<Pass>,
     loss: Option<Box<Loss>>,
 }
 

@@ -214,6 +214,11 @@ pub(crate) fn delete(store: &dyn StateStore, group: GroupId, index: u64) -> Resu
     store.delete_range(key(group, index)..=key(group, index))
 }
 
+/// Removes a group's deleted checkpoints from the disk.
+pub fn erase_deleted(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
+    store.compact(key_range(group))
+}
+
 /// Deletes every checkpoint of a group, and its section index.
 pub fn delete_all(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
     store.write(&[], &[key_range(group), section_index_range(group)])

@@ -291,12 +291,12 @@ impl RpcClient {
         stall_timeout: Duration,
     ) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
-            Change, Claim, Describe, Heartbeat, Inspect, Isolate, Publish, ReportCanary, Resume, Status, TakeTurn,
+            Change, Claim, Describe, Heartbeat, Inspect, Isolate, Publish, ReadIndex, ReportCanary, Resume, Status, TakeTurn,
             Update, WorkerKinds,
         };
         let purpose = match call {
             Claim { .. } | Resume { .. } | Update { .. } | Isolate { .. } | TakeTurn { .. } => Purpose::Queues,
-            Change(_) | Heartbeat { .. } | ReportCanary { .. } | Describe(_) => Purpose::QueueWorkers,
+            Change(_) | Heartbeat { .. } | ReportCanary { .. } | Describe(_) | ReadIndex(_) => Purpose::QueueWorkers,
             Status { .. } | Inspect { .. } | WorkerKinds { .. } | Publish { .. } => Purpose::QueuePartitions,
         };
         let mut client = self.peer_within(purpose, peer_address, stall_timeout)?;

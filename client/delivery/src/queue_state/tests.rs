@@ -132,3 +132,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_selected_reasons_are_masked_in_every_frame_and_nothing_else_changes() {
+    let at = Offset::new;
+    let given_up = |reason: &str| job(1, SavedStage::GivenUp { reason: reason.into() });
+    let mut changes = SavedQueue { saved_ms: NOW_MS, ..SavedQueue::default() };
+    changes.done.insert(at(13), at(14));
+    let jobs = [(at(21), given_up("geheim")), (at(22), given_up("stays"))];
+    let state = [example().encode(), changes.encode_changes(jobs, false)].concat();
+    let selected = |offset: Offset| offset < at(22);
+
+    let masked = mask_reasons(&state, selected).unwrap();
+    assert_eq!(masked.len(), state.len());
+    assert!(!String::from_utf8_lossy(&masked).contains("bad"), "the reason of a finished job is still in its frame");
+    let mut wanted = SavedQueue::decode(at(10), &state, 0).unwrap();
+    wanted.jobs.insert(at(21), given_up("******"));
+    assert_eq!(SavedQueue::decode(at(10), &masked, 0), Ok(wanted));
+    assert_eq!(mask_reasons(&masked, selected), None);
+}

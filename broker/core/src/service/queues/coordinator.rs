@@ -35,7 +35,7 @@ use crate::{
     cluster::{
         LocalNode,
         shard_topics::{show_undeleted, topic_updates},
-        shards::{leader_of, led_shard, locate},
+        shards::{group_of, leader_of, led_shard, locate},
     },
     groups::{Shard, failure_rate::Outcomes, shard::no_leader},
     partition::PublishBatch,
@@ -65,6 +65,9 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
                 return Ok(Reply::Done);
             }
             propose(node, &shard, Change::SetPatterns { group, patterns }).await
+        }
+        Call::Change(Change::Overwrite(overwrite)) => {
+            propose(node, &*shard_of(node, overwrite.group())?, Change::Overwrite(overwrite)).await
         }
         Call::Change(change) => {
             let (Change::Create(group) | Change::Leave { group, .. } | Change::DeleteOffsets { group, .. }) = &change
@@ -102,6 +105,7 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             take_turn(node, &group, key, twin, is_replay).await.map(Reply::Turn)
         }
         Call::ReportCanary { group, report } => record_canary(node, group, report).map(Reply::StableTopics),
+        Call::ReadIndex(shard) => led_shard(node, group_of(node, shard)?)?.read_index().await.map(Reply::ReadIndex),
         Call::Describe(group) => {
             show_undeleted(node, &*shard_of(node, &group)?, &group).await?;
             follow_catalog(node, &group).await?;

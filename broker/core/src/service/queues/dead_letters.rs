@@ -45,6 +45,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 struct Round {
     stored: BTreeSet<Offset>,
     dropped: Vec<Offset>,
+    erased: Vec<Offset>,
     /// The letters are for the default topic `{topic}.dlq`, which no user may have asked for. So their failure must not
     /// stall the queue.
     has_default_target: bool,
@@ -61,6 +62,7 @@ pub(super) async fn store(leader: &Leader) {
         let Some(partition) = state.partition(&leader.handle) else { return };
         partition.backlog.finish_letters(&round.stored);
         partition.backlog.drop_letters(&round.dropped);
+        partition.backlog.finish_erased_letters(&round.erased);
         if let Some(error) = error.as_ref().filter(|_| partition.dead_letter_error.is_none()) {
             let partition = leader.handle.key.partition;
             tracing::warn!(group = %leader.queue.name, topic = %leader.topic, %partition, error, "a queue can't store its dead letters; retrying");
@@ -167,10 +169,17 @@ async fn publish_letters(
     let mut letters = Vec::new();
     let mut bytes = 0;
     let mut result = Ok(());
+    let batches = &leader.handle.batches;
+    let erasure_version = batches.erasure_version();
     for record in records.iter().take(LETTERS_MAX) {
-        let Some(batch) = leader.handle.batches.load(&[record.offset]).await?.batches.pop() else {
+        let Some(batch) = batches.load(&[record.offset]).await?.batches.pop() else {
             // The log no longer has the record.
-            round.dropped.push(record.offset);
+            let unwanted = batches.replica.set().unwanted(maker.partition);
+            if unwanted.may_touch(record.offset..record.offset.advance(1)) {
+                round.erased.push(record.offset);
+            } else {
+                round.dropped.push(record.offset);
+            }
             continue;
         };
 
@@ -187,6 +196,11 @@ async fn publish_letters(
         if bytes >= BYTES_MAX {
             break;
         }
+    }
+
+    // The letters may have records that were erased meanwhile, so the next round makes them anew.
+    if batches.erasure_version() != erasure_version {
+        return result;
     }
 
     for (offset, published) in join_all(letters).await {

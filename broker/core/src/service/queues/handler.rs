@@ -375,8 +375,9 @@ impl QueueHandler {
             }
 
             let now = clock(node).now;
+            let has_withheld = withhold_erased(&unsent.grants, &mut delivered) || has_withheld;
             move_to_results(&mut unsent, delivered, now, &mut results);
-            // Jobs may wait behind a cancelled timer, so even a request that does not wait tries again.
+            // Jobs may wait behind a cancelled timer or an erased record, so even a request that does not wait tries again.
             let until = if has_withheld { read_deadline } else { until };
             if !results.is_empty() || now >= until {
                 break;
@@ -601,6 +602,20 @@ async fn confirm_timers(node: &LocalNode, queue: &LocalQueue, grants: &[Grant], 
         }
     }
     join_all(confirmations).await.contains(&true)
+}
+
+/// Withholds each delivery whose partition has got an erasure since the records were read. Returns whether there is any.
+fn withhold_erased(grants: &[Grant], deliveries: &mut [Delivery]) -> bool {
+    let mut has_withheld = false;
+    for (grant, delivery) in grants.iter().zip(deliveries) {
+        if let Ok(sent) = delivery
+            && grant.erasure_version != grant.handle.batches.erasure_version()
+        {
+            *sent = None;
+            has_withheld = true;
+        }
+    }
+    has_withheld
 }
 
 /// Adds the delivery of each grant in `unsent` to `results`. The grants whose records are not sent stay in `unsent`.

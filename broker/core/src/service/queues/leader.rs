@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Shared, WorkerKind, calls, clock, dead_letters, letter_target, policies::current_canary, reopen, source_of, timers,
+    Shared, WorkerKind, calls, clock, dead_letters, erasure, letter_target, policies::current_canary, reopen, source_of, timers,
     turns,
 };
 use crate::{
@@ -294,6 +294,8 @@ impl Leader {
         let mut storing: Option<BoxFuture<'_, ()>> = None;
         let mut checking_timers: Option<BoxFuture<'_, ()>> = None;
         let mut asking_for_turn: Option<BoxFuture<'_, ()>> = None;
+        let mut erasure_changes = self.handle.batches.replica.set().erasure_changes();
+        let mut erasing = self.begin_erasure();
         let mut check_at = clock(&self.shared.node).now + CHECK_INTERVAL;
 
         loop {
@@ -330,6 +332,14 @@ impl Leader {
                 } else {
                     return Refusal::new(Reason::NotLeader, "the partition left this node: look it up again");
                 },
+                Ok(()) = erasure_changes.changed() => {
+                    // A read that began earlier could make a job of an erased record after the check has passed it.
+                    remote_read = None;
+                    local_read = None;
+                    paging = None;
+                    erasing = self.begin_erasure();
+                },
+                Some(()) = OptionFuture::from(erasing.as_mut()) => erasing = None,
                 Some(()) = OptionFuture::from(remote_read.as_mut().map(|read| &mut read.done)) => remote_read = None,
                 Some(()) = OptionFuture::from(local_read.as_mut().map(|read| &mut read.done)) => local_read = None,
                 Some(()) = OptionFuture::from(paging.as_mut()) => paging = None,
@@ -351,6 +361,22 @@ impl Leader {
                 }
             }
         }
+    }
+
+    /// The check for erased jobs; `None` if the partition needs none.
+    fn begin_erasure(&self) -> Option<BoxFuture<'_, ()>> {
+        let batches = &self.handle.batches;
+        let erasure_version = batches.erasure_version();
+        if batches.replica.set().unwanted(self.handle.key.partition).end() > Offset::ZERO {
+            return Some(Box::pin(erasure::check(self)));
+        }
+
+        let mut state = self.queue.state.lock();
+        let slot = state.slot(&self.handle)?;
+        slot.checked_erasures = Some(erasure_version);
+        // The index of due times has lost the rows of an erasure that has ended.
+        slot.partition.as_mut()?.backlog.request_count();
+        None
     }
 
     /// Replaces the `running` read if another one is wanted.

@@ -28,6 +28,7 @@
 //! | `leader` | the task of an open partition: its claim, its reads and its timers |
 //! | `policies` | keeps the open partitions under the current policies, and reports on canaries |
 //! | `timers` | drops the timers that a later record of their key has replaced |
+//! | `erasure` | finishes the jobs whose records are erased |
 //! | `turns` | under key order, lets a partition and its replays lease in turn |
 //! | `committer` | combines the commits of a node for each shard |
 //! | `dead_letters` | copies the records that are given up |
@@ -42,6 +43,7 @@ pub(crate) mod calls;
 mod committer;
 pub(crate) mod coordinator;
 mod dead_letters;
+mod erasure;
 mod handler;
 pub(crate) mod kind;
 mod leader;

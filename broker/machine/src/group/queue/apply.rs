@@ -50,6 +50,10 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: QueueCommand) -> 
         Change::Resume { group, key } => resume(shard, &group, key),
         Change::DeleteOffsets { group, topics } => delete_offsets(shard, &group, &topics),
         Change::SetPatterns { group, patterns } => set_patterns(shard, &group, patterns).map(|()| Reply::Done),
+        Change::Overwrite(overwrite) => {
+            overwrite.apply(shard);
+            Ok(Reply::Done)
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use busbar_proto::{GroupName, Offset, TopicId, TopicName};
+use busbar_proto::{GroupName, Offset, PartitionId, TopicId, TopicName};
 use bytes::Bytes;
 
 use super::{Change, Claimed, CommitResult, Queue, QueueUpdate, Totals, Worker};
@@ -83,6 +83,9 @@ pub enum Call {
         /// Whether the caller's partition is the one in the replay topic.
         is_replay: bool,
     },
+    /// Asks for the entry that a replica of the shard with this number must apply to have all that was committed before
+    /// the call. Needs feature level 15.
+    ReadIndex(PartitionId),
     /// Describes a queue.
     Describe(GroupName),
     /// Reports on partitions.
@@ -167,6 +170,8 @@ pub enum Reply {
         /// Any others.
         has_native: bool,
     },
+    /// The index of an entry in the shard's log.
+    ReadIndex(u64),
 }
 
 impl Reply {
@@ -270,6 +275,7 @@ variants!(Call {
     12 => ReportCanary { group, report },
     13 => TakeTurn { group, key, twin, is_replay },
     14 => WorkerKinds { group, topic },
+    15 => ReadIndex(shard),
 });
 variants!(Reply {
     1 => Done,
@@ -283,6 +289,7 @@ variants!(Reply {
     9 => StableTopics(topics),
     10 => Turn(has_turn),
     11 => WorkerKinds { has_kafka, has_native },
+    12 => ReadIndex(index),
 });
 fields!(CanaryReport { version, workers, canary_topics, stable_topics, is_stalled });
 fields!(Description { queue, partitions });

@@ -3,7 +3,7 @@
 use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, TopicId};
 
 use super::Worker;
-use crate::group::{Canary, Committed, HeldClaim, PartitionKey, TopicView};
+use crate::group::{Canary, Committed, HeldClaim, PartitionKey, StateOverwrite, TopicView};
 
 /// A change, with what its proposer saw.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +72,8 @@ pub enum Change {
         /// The worker's names, patterns and exclusions; empty if it has no pattern.
         patterns: Vec<String>,
     },
+    /// Overwrites a part of a partition's state, for an erasure. Needs feature level 15.
+    Overwrite(StateOverwrite),
 }
 
 /// What a queue has given up in one partition so far.
@@ -153,6 +155,7 @@ variants!(Change {
     7 => Resume { group, key },
     8 => Update(updates),
     9 => SetPatterns { group, patterns },
+    10 => Overwrite(overwrite),
 });
 fields!(Totals { dead_letters, dropped });
 fields!(QueueCommit { group, held, number, committed, totals });
