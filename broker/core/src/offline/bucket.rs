@@ -19,10 +19,10 @@ use busbar_machine::{
 use busbar_proto::{Offset, PartitionId, TopicId, batch};
 use bytes::Bytes;
 
-use super::Offsets;
+use super::{Offsets, without_erased};
 use crate::{
     env::BucketError,
-    remote::{BackupName, Block, DIVERGED, Dir, MANIFESTS, SourceCluster, Tree, newest_tree},
+    remote::{BackupName, Block, DIVERGED, Dir, ErasureRules, MANIFESTS, SourceCluster, Tree, newest_tree},
 };
 
 /// One Raft group's directory.
@@ -33,6 +33,8 @@ pub struct RemoteGroup {
     pub partitions: Vec<u32>,
     dir: Dir,
     is_only_of_other_history: bool,
+    /// The erasures that are open in the catalog's backup.
+    erasures: ErasureRules,
 }
 
 /// An object that is damaged or missing.
@@ -101,6 +103,7 @@ fn groups_in_catalog(source: &SourceCluster, only: Option<&str>) -> Vec<RemoteGr
                 partitions: set.members().map(PartitionId::get).collect(),
                 dir: source.dir.topic(topic.id).set(set.partition),
                 is_only_of_other_history: false,
+                erasures: ErasureRules::open(catalog, topic.id, &set.members().collect::<Vec<_>>()),
             }));
         }
     }
@@ -143,6 +146,7 @@ async fn groups_outside_catalog(
                 partitions: Vec::new(),
                 dir: dir.join(set),
                 is_only_of_other_history,
+                erasures: ErasureRules::default(),
             });
         }
     }
@@ -358,8 +362,13 @@ impl<E: From<BucketError>, F: FnMut(Scanned) -> Result<(), E>> Scan<'_, F> {
 
         let Some(wanted) = self.take(&block.extent)? else { return Ok(()) };
         let partition = block.extent.partition.get();
+        let unwanted = self.group.erasures.unwanted(block.extent.partition);
         for LoggedBatch { summary, batch, .. } in batches {
-            if !summary.is_marker() && summary.next_offset() > wanted.start && summary.base_offset < wanted.end {
+            if !summary.is_marker()
+                && summary.next_offset() > wanted.start
+                && summary.base_offset < wanted.end
+                && let Some(batch) = without_erased(&summary, batch, &unwanted)
+            {
                 (self.each)(Scanned::Batch { partition, batch, from: wanted.start })?;
             }
         }

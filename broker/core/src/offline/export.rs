@@ -7,11 +7,11 @@ use busbar_machine::{
     partition::{BatchKind, BatchSummary, SetMachine, Slot},
     transaction::Outcome,
 };
-use busbar_proto::Offset;
+use busbar_proto::{Offset, PartitionId};
 use busbar_storage::InspectedLog;
 use bytes::Bytes;
 
-use super::{Offline, READ_BYTES};
+use super::{Offline, READ_BYTES, without_erased};
 use crate::{
     partition::log::{MarkerScan, entry::valid_batches},
     raft::adapter::convert,
@@ -86,6 +86,7 @@ pub fn export<E>(
     }
 
     let first_uncommitted = log.committed().map_or(0, |at| at.index + 1);
+    let erasures = offline.erasures(log);
     let mut markers = None;
     // `Uncommitted` is reported once for each partition, and `Undecided` once for each of its transactions.
     let mut reported_uncommitted = BTreeSet::new();
@@ -118,6 +119,8 @@ pub fn export<E>(
                 }
             }
 
+            let unwanted = erasures.unwanted(PartitionId::new(partition));
+            let Some(batch) = without_erased(&summary, batch, &unwanted) else { continue };
             if index >= first_uncommitted && reported_uncommitted.insert(partition) {
                 each(Exported::Uncommitted { partition, offset })?;
             }

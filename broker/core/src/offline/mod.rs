@@ -11,9 +11,16 @@ mod replay;
 
 use std::{fmt, path::Path, sync::Arc};
 
-use busbar_machine::catalog::{Catalog, TopicKind};
-use busbar_proto::GroupId;
+use busbar_machine::{
+    catalog::{Catalog, TopicKind},
+    partition::{
+        BatchSummary,
+        erasure::{Unwanted, erase_in_batch},
+    },
+};
+use busbar_proto::{GroupId, PartitionId};
 use busbar_storage::{InspectedLog, Inspection, OpenError, vfs::real::RealVfs};
+use bytes::Bytes;
 
 pub use crate::controller::replicas::offset_range::Offsets;
 use crate::{
@@ -24,6 +31,7 @@ use crate::{
         adapter::checkpoint,
         recovery::conflict::archive::{Archive, Description},
     },
+    remote::ErasureRules,
 };
 pub use bucket::{RemoteFinding, RemoteGroup, Scanned, Selection, remote_groups, verify_backups};
 pub use export::{Exported, export};
@@ -117,6 +125,15 @@ impl Offline {
         replay::replay(log, self.store.as_deref())
     }
 
+    /// The rules of the erasures that the node had not finished in a log.
+    fn erasures(&self, log: &InspectedLog) -> ErasureRules {
+        let rules = self.catalog.as_ref().ok().and_then(|catalog| {
+            let set = catalog.placement().set(GroupId::new(log.id().0))?;
+            Some(ErasureRules::open(catalog, set.topic, &set.members().collect::<Vec<PartitionId>>()))
+        });
+        rules.unwrap_or_default()
+    }
+
     /// The inspected log directory.
     pub fn inspection(&self) -> &Inspection {
         &self.inspection
@@ -163,4 +180,12 @@ impl Offline {
     pub fn findings(&self, log: &InspectedLog) -> Vec<Finding> {
         log.corruptions().into_iter().map(|corruption| Finding::new(self.owner(log), log, corruption)).collect()
     }
+}
+
+/// The batch without its erased records; `None` if no record is left. As for a consumer, a batch that can't be decoded
+/// stays whole.
+fn without_erased(summary: &BatchSummary, batch: Bytes, unwanted: &Unwanted) -> Option<Bytes> {
+    let spare_bytes = usize::MAX;
+    let thinned = erase_in_batch(summary, &batch, unwanted, spare_bytes).ok().flatten();
+    Some(thinned.map_or(batch, |thinned| thinned.batch)).filter(|batch| !batch.is_empty())
 }

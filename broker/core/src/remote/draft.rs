@@ -15,14 +15,15 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use busbar_machine::remote::{
-    Extent, Manifest, NewObject, ObjectId, ObjectWriter, Part, PartKind, Place, encode_list, logged_batches,
+use busbar_machine::{
+    partition::erasure::Unwanted,
+    remote::{Extent, Manifest, NewObject, ObjectId, ObjectWriter, Part, PartKind, Place, encode_list, logged_batches},
 };
 use busbar_planted::{Bug, bound, planted};
 use busbar_proto::{Offset, PartitionId};
 use futures::future::{BoxFuture, try_join_all};
 
-use super::{Tree, store::Reservation, tree::object_name, without_deleted};
+use super::{ErasureRules, Search, Tree, store::Reservation, tree::object_name, without_deleted};
 use crate::{admission::unpacker::Unpacker, env::BucketError};
 
 /// How many roots are joined.
@@ -42,12 +43,24 @@ pub(crate) struct Draft {
     epoch: u64,
     numbers: AtomicU64,
     unpacker: Unpacker,
+    /// The erased records, which no new object may have.
+    pub(crate) erasures: ErasureRules,
+}
+
+/// The retained records of some objects, as one object that is not stored yet.
+struct Retained {
+    writer: ObjectWriter,
+    reservation: Reservation,
+    /// Whether a batch has lost records.
+    is_thinned: bool,
 }
 
 /// The progress of [`Draft::rewrite`].
 struct Rewrite<'a> {
     /// The manifest whose deleted records are to be erased from the objects.
     erases: Option<&'a Manifest>,
+    /// The search for erased records that the rewrite continues.
+    search: Option<Search>,
     objects_left: usize,
     /// An object that can't be read, and stays as it is.
     damage: Option<BucketError>,
@@ -56,7 +69,7 @@ struct Rewrite<'a> {
 impl Draft {
     /// A draft that continues `base`. No other writer of the group may ever have `epoch`. Number 0 stands for its claim.
     pub(crate) fn new(base: Tree, epoch: u64, unpacker: Unpacker) -> Self {
-        Self { tree: base, epoch, numbers: AtomicU64::new(1), unpacker }
+        Self { tree: base, epoch, numbers: AtomicU64::new(1), unpacker, erasures: ErasureRules::default() }
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -154,7 +167,12 @@ impl Draft {
 
     /// Stores the retained records of consecutive objects as one; `None` if they have none.
     async fn copy(&self, footers: &[Part], rank: u32) -> Result<Option<Part>, BucketError> {
+        self.put_retained(self.read_retained(footers).await?, rank).await
+    }
+
+    async fn read_retained(&self, footers: &[Part]) -> Result<Retained, BucketError> {
         let (mut writer, reservation) = self.begin_object().await;
+        let mut is_thinned = false;
         let mut blocks = try_join_all(footers.iter().map(|footer| self.tree.download(footer))).await?.concat();
         blocks.sort_by_key(|(block, _)| block.extent.partition);
 
@@ -163,21 +181,26 @@ impl Draft {
             let log_start = self.tree.manifest.offsets_of(partition).start;
             let start = block.extent.start.max(log_start);
             if start < end {
+                let unwanted = Unwanted { log_start, ..self.erasures.unwanted(partition) };
                 writer.seek(partition, start);
                 for batch in logged_batches(&bytes, start..end) {
                     let batch = batch.map_err(|error| self.tree.damaged(&block, error))?;
-                    if let Some(retained) =
-                        without_deleted(self.tree.dir.store(), &self.unpacker, batch, log_start).await
-                    {
+                    let stored = batch.batch.clone();
+                    let retained = without_deleted(self.tree.dir.store(), &self.unpacker, batch, &unwanted).await;
+                    is_thinned |= retained.as_ref().is_none_or(|retained| retained.batch != stored);
+                    if let Some(retained) = retained {
                         writer.push(&retained);
                     }
                 }
                 writer.skip_to(end);
             }
         }
+        Ok(Retained { writer, reservation, is_thinned })
+    }
 
-        let Some(object) = writer.finish(rank) else { return Ok(None) };
-        self.put(object, reservation).await.map(Some)
+    async fn put_retained(&self, retained: Retained, rank: u32) -> Result<Option<Part>, BucketError> {
+        let Some(object) = retained.writer.finish(rank) else { return Ok(None) };
+        self.put(object, retained.reservation).await.map(Some)
     }
 
     /// The staged roots as one part, which is to take the place of a part of this rank.
@@ -240,10 +263,28 @@ impl Draft {
         erases: Option<&Manifest>,
         objects_max: usize,
     ) -> Result<(bool, Option<BucketError>), BucketError> {
-        let mut rewrite = Rewrite { erases, objects_left: objects_max, damage: None };
-        let roots = self.rewrite_all(self.tree.manifest.roots.clone(), &mut rewrite).await?;
+        self.rewrite_roots(&mut Rewrite { erases, search: None, objects_left: objects_max, damage: None }).await
+    }
+
+    /// Like [`Self::rewrite`], and also reads the next objects that `search` wants. Each is replaced only if it has an
+    /// erased record. After an error, neither the draft nor the search has changed.
+    pub(crate) async fn erase(
+        &mut self,
+        search: &mut Search,
+        objects_max: usize,
+    ) -> Result<(bool, Option<BucketError>), BucketError> {
+        let mut run = Rewrite { erases: None, search: Some(search.clone()), objects_left: objects_max, damage: None };
+        let result = self.rewrite_roots(&mut run).await?;
+        if let Some(advanced) = run.search {
+            *search = advanced;
+        }
+        Ok(result)
+    }
+
+    async fn rewrite_roots(&mut self, run: &mut Rewrite<'_>) -> Result<(bool, Option<BucketError>), BucketError> {
+        let roots = self.rewrite_all(self.tree.manifest.roots.clone(), run).await?;
         self.manifest_mut().roots = roots;
-        Ok((rewrite.objects_left > 0, rewrite.damage))
+        Ok((run.objects_left > 0, run.damage.take()))
     }
 
     /// Returns `parts` with the due parts rewritten, and without the parts that have no retained record. An unreadable
@@ -257,7 +298,8 @@ impl Draft {
             let mut result = Vec::new();
             for part in parts.into_iter().rev().filter(|part| self.tree.manifest.needs(part)) {
                 let has_erased_records = |erases: &Manifest| erases.has_deleted_in(&part);
-                let is_due = part.has_foreign || run.erases.is_some_and(has_erased_records);
+                let is_searched = run.search.as_ref().is_some_and(|search| search.wants(&part));
+                let is_due = part.has_foreign || is_searched || run.erases.is_some_and(has_erased_records);
                 // A clipped part is rewritten even beyond the limit, because a new index above it would hide the
                 // clipping.
                 let must_rewrite = part.is_clipped() || (is_due && run.objects_left > 0);
@@ -291,7 +333,21 @@ impl Draft {
     /// Copies an object, or rewrites the parts below an index. `None` if no retained record is left.
     async fn rewrite_one(&self, part: &Part, run: &mut Rewrite<'_>) -> Result<Option<Part>, BucketError> {
         if part.kind != PartKind::Index {
-            let copied = self.copy(std::slice::from_ref(part), part.rank).await?;
+            let retained = self.read_retained(std::slice::from_ref(part)).await?;
+            let is_changed = retained.is_thinned
+                || part.has_foreign
+                || part.is_clipped()
+                || self.tree.manifest.has_deleted_in(part);
+            let copied = if is_changed || run.search.is_none() {
+                self.put_retained(retained, part.rank).await?
+            } else {
+                Some(part.clone())
+            };
+
+            // Beyond the limit, the rewrite has left out newer parts.
+            if let Some(search) = run.search.as_mut().filter(|_| run.objects_left > 0) {
+                search.pass(part);
+            }
             run.objects_left = run.objects_left.saturating_sub(1);
             return Ok(copied);
         }

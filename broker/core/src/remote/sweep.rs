@@ -14,13 +14,13 @@ use super::{DIVERGED, Inventory, MANIFESTS, OBJECTS, SPARES, Tree};
 use crate::env::BucketError;
 
 /// Deletes the listed manifests, spares (copies of manifests) and objects that `committed` makes garbage. The objects
-/// of the manifests that were set aside in [`DIVERGED`] stay. Cancel safe.
+/// of the manifests that were set aside in [`DIVERGED`] stay. Returns those manifests. Cancel safe.
 pub(crate) async fn sweep(
     committed: &Tree,
     manifests: &[ObjectId],
     spares: &[ObjectId],
     objects: &Inventory,
-) -> Result<(), BucketError> {
+) -> Result<Vec<ObjectId>, BucketError> {
     let dir = committed.dir();
     let committed_id = committed.manifest().id;
 
@@ -36,7 +36,8 @@ pub(crate) async fn sweep(
 
     let mut needed = Needed::default();
     needed.add(committed).await?;
-    for id in dir.join(DIVERGED).names::<ObjectId>().await? {
+    let diverged = dir.join(DIVERGED).names::<ObjectId>().await?;
+    for &id in &diverged {
         match Tree::open(dir, DIVERGED, id).await {
             Ok(tree) => needed.add(&tree).await?,
             Err(error) => needed.add_unreadable(id, error)?,
@@ -51,7 +52,7 @@ pub(crate) async fn sweep(
     // An unreadable index or manifest has protected all older objects, so the sweep is incomplete.
     match needed.unreadable {
         Some((_, error)) => Err(error),
-        None => Ok(()),
+        None => Ok(diverged),
     }
 }
 

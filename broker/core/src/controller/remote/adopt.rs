@@ -18,7 +18,7 @@ use crate::{
         remote::{import, skip_to},
         sequencer,
     },
-    remote::{Loss, Tree, find_losses},
+    remote::{ErasureRules, Loss, Tree, find_losses, without_deleted},
 };
 
 /// How far an import downloads ahead.
@@ -107,6 +107,9 @@ async fn accepted_losses(tree: &Tree, pin: &Pin) -> Result<Vec<Loss>, BucketErro
 async fn download(node: &LocalNode, replica: &Replica, source: &Tree, gaps: &[Loss]) -> Result<(), RemoteError> {
     let partition = replica.partition();
     let offsets = source.manifest().offsets_of(partition);
+    // The restore has copied the source's erasures before its pins. One may have closed since, with an empty log here.
+    let rules = node.catalog.read(|all| ErasureRules::of(all.erasures().iter(), replica.topic(), &[partition]));
+    let unwanted = rules.unwanted(partition);
     let mut from = offsets.start.max(replica.bounds().1);
     while from < offsets.end {
         let mut lost = gaps.iter().filter_map(|loss| loss.part.extent(partition));
@@ -117,7 +120,11 @@ async fn download(node: &LocalNode, replica: &Replica, source: &Tree, gaps: &[Lo
 
         let block = source.block_at(partition, from).await?;
         source.prefetch(partition, from..offsets.end, PREFETCH_BYTES);
-        import(replica, source.batches(&block, from).await?, node.clock.unix_ms()).await?;
+        let mut batches = Vec::new();
+        for batch in source.batches(&block, from).await? {
+            batches.extend(without_deleted(&node.remote, &node.admission.unpacker, batch, &unwanted).await);
+        }
+        import(replica, batches, node.clock.unix_ms()).await?;
         from = block.extent.end;
     }
     Ok(())

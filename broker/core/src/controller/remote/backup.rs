@@ -15,7 +15,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Catalog, FeatureLevel, Topic},
+    catalog::{Catalog, ErasureId, FeatureLevel, Topic},
     remote::Backup,
 };
 use busbar_proto::{GroupId, Refusal, Term, TopicId};
@@ -116,6 +116,15 @@ struct Stored {
     ends: BackupEnds,
 }
 
+/// The facts whose change makes the catalog's backup due at once.
+#[derive(Default, PartialEq, Eq)]
+struct UrgentFacts {
+    /// The topics with remote storage: without the catalog that names a topic, its records can't be restored.
+    remote_topics: Vec<(TopicId, u32, bool)>,
+    /// The rounds of the open erasures, without which a restore would bring their records back.
+    erasures: Vec<(ErasureId, u32)>,
+}
+
 /// A time on both clocks: the metric needs the wall clock, and the timer needs the monotonic clock.
 #[derive(Clone, Copy)]
 struct Moment {
@@ -125,7 +134,7 @@ struct Moment {
 
 impl Keeper<'_> {
     /// Stores a backup in each round. The next round begins the upload delay after the state has changed, or sooner if
-    /// the topics with remote storage change, a flush asks for a round, or the ends are outdated.
+    /// the [`UrgentFacts`] change, a flush asks for a round, or the ends are outdated.
     async fn store_changes(&self) {
         let delay = upload_delay(self.node.config.remote.upload_within_ms.duration());
         let mut retries = Retries::of(format!("the backup of {}", self.what));
@@ -139,7 +148,7 @@ impl Keeper<'_> {
             let round = rounds.begin();
             let began = self.now();
             let seen = self.position();
-            let topics = self.remote_topics();
+            let facts = self.urgent_facts();
             if let Err(error) = self.store(&mut claim, &mut stored).await {
                 // A claim outlasts only an outage of the bucket.
                 if !error.is_outage() {
@@ -168,7 +177,7 @@ impl Keeper<'_> {
                 }
 
                 let pending = self.node.remote.pending_backup(outdated_since.unix_ms);
-                self.wait_until_due(outdated_since.at + delay, &topics).await;
+                self.wait_until_due(outdated_since.at + delay, &facts).await;
                 pending
             };
             pending = tokio::select! {
@@ -181,17 +190,16 @@ impl Keeper<'_> {
         }
     }
 
-    /// Waits until `due_at`, or until the topics with remote storage differ from `stored_topics`. Such a change can't
-    /// wait: without the catalog that names a topic, its records can't be restored.
-    async fn wait_until_due(&self, due_at: Instant, stored_topics: &[(TopicId, u32, bool)]) {
-        let topics_changed = async {
-            while self.remote_topics() == stored_topics {
+    /// Waits until `due_at`, or until the urgent facts differ from the `stored` ones.
+    async fn wait_until_due(&self, due_at: Instant, stored: &UrgentFacts) {
+        let facts_changed = async {
+            while self.urgent_facts() == *stored {
                 self.wait_for_change(self.position()).await;
                 tokio::time::sleep(TICK).await;
             }
         };
         let time_left = due_at.saturating_duration_since(self.node.clock.now());
-        let _ = tokio::time::timeout(time_left, topics_changed).await;
+        let _ = tokio::time::timeout(time_left, facts_changed).await;
     }
 
     fn now(&self) -> Moment {
@@ -265,14 +273,16 @@ impl Keeper<'_> {
         Ok(())
     }
 
-    /// The facts about topics with remote storage whose change makes the catalog's backup due at once. Empty for a
-    /// shard.
-    fn remote_topics(&self) -> Vec<(TopicId, u32, bool)> {
+    /// Empty for a shard.
+    fn urgent_facts(&self) -> UrgentFacts {
         if self.shard.is_some() {
-            return Vec::new();
+            return UrgentFacts::default();
         }
         let describe = |topic: &Topic| (topic.id, topic.partition_count(), topic.config.remote.is_restoring);
-        self.node.catalog.read(|it| it.topics().iter().filter(|it| it.config.remote.is_enabled).map(describe).collect())
+        self.node.catalog.read(|catalog| UrgentFacts {
+            remote_topics: catalog.topics().iter().filter(|it| it.config.remote.is_enabled).map(describe).collect(),
+            erasures: catalog.erasures().iter().filter(|it| it.is_open()).map(|it| (it.id, it.round)).collect(),
+        })
     }
 
     /// The state, its name in generation 0, and the deleted topics whose final offsets are saved once it is stored. The

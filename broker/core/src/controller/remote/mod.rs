@@ -8,7 +8,8 @@
 //! |---|---|
 //! | `uploader`, `writer`, `base` | when a group's directory changes, how, and from which manifest |
 //! | `backlog` | the pace of a first upload |
-//! | `repair`, `replacement`, `rewriter` | the uploader's other work: lost objects, compacted logs, erasure |
+//! | `repair`, `replacement`, `rewriter` | the uploader's other work: lost objects, compacted logs, deleted records |
+//! | `erasure` | removes the records of `busbar erase`, and reports that they are gone |
 //! | `retention`, `sweeper` | which records expire, and which objects are garbage or lost |
 //! | `history`, `heartbeats` | whether the bucket is still this history's |
 //! | `shared_bucket` | whether the other nodes have the same bucket |
@@ -26,6 +27,7 @@ pub(crate) mod backup_ends;
 mod base;
 pub(crate) mod default_backups;
 pub(crate) mod deleted_topics;
+mod erasure;
 mod heartbeats;
 mod history;
 mod jobs;
@@ -129,19 +131,25 @@ fn is_due(set: &PartitionSet) -> bool {
 
 async fn run_jobs(node: Arc<LocalNode>, set: Arc<PartitionSet>, uploads: bool, until: Tasks) {
     if !uploads {
+        let withdraw = async {
+            withdrawal::run(&node, &set).await;
+            erasure::report_all(&node, &set, None).await;
+        };
         return tokio::select! {
             biased;
             () = until.cancelled() => {}
-            () = withdrawal::run(&node, &set) => {}
+            () = withdraw => {}
         };
     }
 
+    let progress = erasure::Progress::default();
     tokio::select! {
         biased;
         () = until.cancelled() => {}
-        () = uploader::Uploader::new(&node, &set).run() => {}
+        () = uploader::Uploader::new(&node, &set, &progress).run() => {}
         () = retention::expire(&node, &set) => {}
-        () = sweeper::run(&node, &set) => {}
+        () = sweeper::run(&node, &set, &progress) => {}
+        () = erasure::report_all(&node, &set, Some(&progress)) => {}
     }
 }
 

@@ -5,7 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use busbar_machine::remote::{Manifest, OffsetRange, Part};
+use busbar_machine::{
+    partition::erasure::Unwanted,
+    remote::{Manifest, OffsetRange, Part},
+};
 use busbar_proto::{Offset, PartitionId};
 
 use super::{RemoteError, longest_wait, report, writer::Writer};
@@ -17,9 +20,9 @@ use crate::{
 };
 
 /// The most objects that are rewritten between two uploads.
-const OBJECTS_MAX: usize = 4;
+pub(super) const OBJECTS_MAX: usize = 4;
 /// The least pause after an object that can't be read.
-const PAUSE: Duration = Duration::from_secs(15);
+pub(super) const PAUSE: Duration = Duration::from_secs(15);
 /// Uploads wait while first batches are checked, so no further check begins after this time.
 const CHECK_TIME: Duration = Duration::from_millis(500);
 
@@ -150,7 +153,7 @@ async fn hides_deleted_records(node: &LocalNode, tree: &Tree, partition: Partiti
 
     let block = tree.block_at(partition, log_start).await?;
     let Some(first) = tree.batches(&block, log_start).await?.into_iter().next() else { return Ok(false) };
-    let retained = without_deleted(&node.remote, &node.admission.unpacker, first.clone(), log_start).await;
+    let retained = without_deleted(&node.remote, &node.admission.unpacker, first.clone(), &Unwanted::below(log_start)).await;
     Ok(retained != Some(first))
 }
 

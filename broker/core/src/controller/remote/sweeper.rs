@@ -15,6 +15,7 @@ use super::{
     RemoteError,
     base::if_intact,
     claimed_epoch, committed_id, delete_delay,
+    erasure::Progress,
     history::{self, History, Owner},
     longest_wait, repair, report_result, shared_bucket, spare,
 };
@@ -38,13 +39,14 @@ enum Garbage {
 /// A sweep that has listed the directory.
 struct Swept {
     objects: usize,
-    /// How the deletion of the garbage went.
-    deletion: Result<(), RemoteError>,
+    /// How the deletion of the garbage went: the manifests that were set aside, whose objects stay. `None` if the sweep
+    /// has not tried.
+    deletion: Result<Option<Vec<ObjectId>>, RemoteError>,
 }
 
 /// Sweeps around the manifest that was current a delay ago, which gives readers of older manifests time to finish.
 /// Without new manifests, sweeps are rare, and only find late uploads and lost objects.
-pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
+pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>, progress: &Progress) {
     let mut pause = delete_delay(node);
     let mut last: Option<(ObjectId, Instant)> = None;
     loop {
@@ -57,7 +59,8 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
         // An operator may be putting lost objects back.
         let has_losses = !set.remote().status.lock().losses.is_empty();
         let is_unshared = set.remote().status.lock().failures.contains_key(&RemoteJob::SharedBucket);
-        if is_recent && !has_losses && !is_unshared {
+        // An erasure waits for a sweep, also after an operator has deleted a manifest that was set aside.
+        if is_recent && !has_losses && !is_unshared && !set.has_erasures() {
             continue;
         }
 
@@ -72,6 +75,9 @@ pub(super) async fn run(node: &LocalNode, set: &Arc<PartitionSet>) {
         report_result(node, set, RemoteJob::Sweep, &result);
         if result.is_ok() {
             last = Some((id, now));
+        }
+        if let Ok(Some(diverged)) = result {
+            progress.note_sweep(id, diverged);
         }
     }
 }
@@ -151,9 +157,9 @@ async fn sweep(
         && !is_manifest_lost
         && let Ok(tree) = stored_around
     {
-        remote::sweep(&tree, &manifests, &spares, &objects).await.map_err(RemoteError::from)
+        remote::sweep(&tree, &manifests, &spares, &objects).await.map(Some).map_err(RemoteError::from)
     } else {
-        Ok(())
+        Ok(None)
     };
     Ok(Swept { objects: objects.ids().len(), deletion })
 }

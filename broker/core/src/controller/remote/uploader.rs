@@ -15,6 +15,7 @@ use super::{
     backlog::Backlog,
     base::if_intact,
     committed_id,
+    erasure::{Progress, Remover},
     history::{self, History, Owner},
     jobs::wait_to_retry,
     repair,
@@ -44,6 +45,7 @@ const LOCAL_TRIM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What is done before the new records are uploaded. Each is a short step of a longer job.
 enum Chore {
+    Erase,
     Replace,
     Repair(Part),
     Rewrite,
@@ -57,6 +59,7 @@ pub(super) struct Uploader<'a> {
     backlog: Backlog<'a>,
     replacement: Replacement<'a>,
     rewriter: Rewriter<'a>,
+    remover: Remover<'a>,
     /// The lost part whose objects the writer has staged.
     repairing: Option<Part>,
     /// The set's applied bytes when the last complete upload began.
@@ -70,7 +73,7 @@ pub(super) struct Uploader<'a> {
 }
 
 impl<'a> Uploader<'a> {
-    pub(super) fn new(node: &'a LocalNode, set: &'a Arc<PartitionSet>) -> Self {
+    pub(super) fn new(node: &'a LocalNode, set: &'a Arc<PartitionSet>, progress: &'a Progress) -> Self {
         let now = node.clock.now();
         Self {
             node,
@@ -80,6 +83,7 @@ impl<'a> Uploader<'a> {
             backlog: Backlog::new(node, set),
             replacement: Replacement::new(node, set),
             rewriter: Rewriter::new(node, set),
+            remover: Remover::new(node, set, progress),
             repairing: None,
             uploaded_bytes: set.group().machine().read().applied_bytes(),
             committed_at: now,
@@ -185,7 +189,7 @@ impl<'a> Uploader<'a> {
         let mut chore = manifest.and_then(|manifest| self.next_chore(manifest));
 
         // A rewrite needs one of the node's permits. Without one it is put off, so that new records need not wait.
-        let is_rewrite = matches!(chore, Some(Chore::Rewrite));
+        let is_rewrite = matches!(chore, Some(Chore::Rewrite | Chore::Erase));
         let turn = if is_rewrite { self.node.remote.rewrites.try_acquire().ok() } else { None };
         self.waits_for_turn = is_rewrite && turn.is_none();
         if self.waits_for_turn {
@@ -212,6 +216,7 @@ impl<'a> Uploader<'a> {
             Ok(()) => {
                 self.writer = Some(writer);
                 self.is_unfinished = false;
+                self.remover.committed();
             }
             Err(error) if error.is_outage() => self.writer = Some(writer),
             Err(_) => {
@@ -238,6 +243,7 @@ impl<'a> Uploader<'a> {
         self.writer = None;
         self.repairing = None;
         self.replacement.abandon();
+        self.remover.abandon();
     }
 
     /// The committed tree; `None` if a new manifest is needed in any case.
@@ -253,6 +259,9 @@ impl<'a> Uploader<'a> {
         if let Some(lost) = &self.repairing {
             return Some(Chore::Repair(lost.clone()));
         }
+        if self.remover.is_due() {
+            return Some(Chore::Erase);
+        }
         if self.replacement.is_due(manifest) {
             return Some(Chore::Replace);
         }
@@ -263,7 +272,7 @@ impl<'a> Uploader<'a> {
     }
 
     async fn do_chore(&mut self, writer: &mut Writer<'_>, chore: Option<Chore>) -> Result<(), RemoteError> {
-        writer.take_log_starts();
+        writer.take_deletions();
         if self.set.remote().status.lock().needs_manifest {
             repair::take_back_manifest(self.set, writer).await?;
             self.set.remote().status.lock().needs_manifest = false;
@@ -271,6 +280,12 @@ impl<'a> Uploader<'a> {
 
         match chore {
             None => {}
+            Some(Chore::Erase) => {
+                // The objects of an unfinished replacement may have erased records too.
+                writer.draft.manifest_mut().staged.clear();
+                self.replacement.abandon();
+                self.remover.step(writer).await?;
+            }
             Some(Chore::Replace) => self.replacement.step(writer).await?,
             Some(Chore::Rewrite) => self.rewriter.step(writer, self.delay()).await?,
             Some(Chore::Repair(lost)) => {

@@ -25,7 +25,7 @@ use crate::{
         PartitionSet,
         remote::{UploadSource, latest_time_ms},
     },
-    remote::{Draft, MANIFESTS, Roots, SPARES, Tree, see_copies},
+    remote::{Draft, ErasureRules, MANIFESTS, Roots, SPARES, Tree, see_copies},
 };
 
 /// The most objects between two commits, and how many of them are in flight.
@@ -71,8 +71,10 @@ impl<'a> Writer<'a> {
         self.history.is_take_over_due()
     }
 
-    /// Deletes from the draft what the group has deleted.
-    pub(super) fn take_log_starts(&mut self) {
+    /// Deletes from the draft what the group has deleted, and keeps erased records out of its next objects.
+    pub(super) fn take_deletions(&mut self) {
+        let set = self.set;
+        self.draft.erasures = self.node.catalog.read(|all| ErasureRules::open(all, set.topic(), set.partitions()));
         for replica in self.set.replicas() {
             // Not the replica's log start: the survivor of a lost quorum may not know of any manifest.
             let start = replica.read_state(|state| state.remote()).map_or(Offset::ZERO, |remote| remote.start);
@@ -104,7 +106,7 @@ impl<'a> Writer<'a> {
         let (parts, result) = put_some(&self.draft, sources, count).await;
 
         // A source has skipped what was deleted, and a merge must know that.
-        self.take_log_starts();
+        self.take_deletions();
         for part in parts {
             let with_batches = part.extents.iter().filter(|it| roots == Roots::Current && it.last_append_ms > i64::MIN);
             self.last_append_ms.extend(with_batches.map(|extent| (extent.partition, extent.last_append_ms)));
@@ -166,7 +168,7 @@ impl<'a> Writer<'a> {
 
     async fn store_manifest(&mut self) -> Result<ObjectId, RemoteError> {
         history::require_not_stopped(self.node)?;
-        self.take_log_starts();
+        self.take_deletions();
 
         let applied = self.set.group().machine().applied().at;
         let id = self.draft.seal((applied.term.get(), applied.index.get()), self.node.clock.unix_ms());
@@ -252,7 +254,7 @@ async fn put_some(draft: &Draft, sources: &mut [UploadSource], count: usize) -> 
 
         let (mut object, reservation) = draft.begin_object().await;
         for source in sources.iter_mut() {
-            source.fill(draft.tree().dir().store(), &mut object, draft.object_bytes()).await?;
+            source.fill(draft, &mut object).await?;
         }
         let Some(object) = object.finish(0) else { return Ok(None) };
         let put = async move { Ok(draft.put(object, reservation).await?) };

@@ -16,5 +16,7 @@ mod future_times;
 pub(super) mod key_indexes;
 pub(super) mod log_start;
 pub(super) mod merge;
+mod queues;
 pub(super) mod reclaim;
+mod shard_history;
 pub(crate) mod tombstones;

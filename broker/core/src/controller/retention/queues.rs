@@ -16,7 +16,7 @@ use busbar_proto::{Offset, Reason, Refusal, TopicId};
 use crate::{
     cluster::{LocalNode, shards},
     groups::{Shard, shard::no_leader},
-    remote::open_erasures,
+    remote::ErasureRules,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -45,12 +45,13 @@ pub(crate) async fn wait_for_queues(node: &LocalNode, topics: &[TopicId]) -> Res
 /// Has the shard mask the reasons that this replica has of records that an open erasure may match.
 pub(super) async fn mask_erased(node: &LocalNode, shard: &Shard) -> Result<(), Refusal> {
     let states: Vec<_> = node.catalog.read(|catalog| {
-        let open = catalog.erasures().iter().filter(|erasure| erasure.closed_ms.is_none());
+        let open = catalog.erasures().iter().filter(|erasure| erasure.is_open());
         let topics: Vec<TopicId> = open.flat_map(|erasure| erasure.targets.keys().copied()).collect();
         let mut states = Vec::new();
         for (name, group) in shard.read().groups() {
             for (key, state) in group.stored_states().filter(|(key, _)| topics.contains(&key.topic)) {
-                states.push((name.clone(), key, state.clone(), open_erasures(catalog, key.topic, key.partition)));
+                let unwanted = ErasureRules::open(catalog, key.topic, &[key.partition]).unwanted(key.partition);
+                states.push((name.clone(), key, state.clone(), unwanted));
             }
         }
         states

@@ -4,7 +4,7 @@
 use std::{ops::Range, sync::Arc};
 
 use busbar_machine::{
-    partition::BatchKind,
+    partition::{BatchKind, erasure::Unwanted},
     remote::{LoggedBatch, ObjectWriter},
     transaction::Outcome,
 };
@@ -16,7 +16,7 @@ use crate::{
         Replica,
         log::{Cursor, Listing, Outcomes, Selection},
     },
-    remote::{RemoteStore, without_deleted},
+    remote::{Draft, without_deleted},
 };
 
 /// The most bytes of one read.
@@ -44,14 +44,11 @@ impl UploadSource {
         Some(self.read(1).await.ok()?.0.first()?.stamped_ms)
     }
 
-    /// Adds batches to `object` until it has `object_bytes`. The upload leaves out the records that are deleted
+    /// Adds batches to `object` until it is full. The upload leaves out the records that are deleted
     /// meanwhile, so the manifest must take the log start afterwards.
-    pub(crate) async fn fill(
-        &mut self,
-        store: &RemoteStore,
-        object: &mut ObjectWriter,
-        object_bytes: u64,
-    ) -> Result<(), Refusal> {
+    pub(crate) async fn fill(&mut self, draft: &Draft, object: &mut ObjectWriter) -> Result<(), Refusal> {
+        let store = draft.tree().dir().store();
+        let object_bytes = draft.object_bytes();
         while !self.is_done() && object.bytes() < object_bytes {
             let from = self.cursor.offset();
             let read = self.read((object_bytes - object.bytes()).min(READ_BYTES) as usize).await;
@@ -65,8 +62,9 @@ impl UploadSource {
             let (batches, next) = read?;
             object.seek(self.replica.partition(), from);
             let unpacker = self.replica.set().opener().unpacker();
+            let unwanted = Unwanted { log_start, ..draft.erasures.unwanted(self.replica.partition()) };
             for batch in batches {
-                if let Some(retained) = without_deleted(store, unpacker, batch, log_start).await {
+                if let Some(retained) = without_deleted(store, unpacker, batch, &unwanted).await {
                     object.push(&retained);
                 }
             }

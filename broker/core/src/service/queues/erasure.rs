@@ -17,7 +17,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) async fn check(leader: &Leader) {
     let handle = &leader.handle;
     let erasure_version = handle.batches.erasure_version();
-    handle.batches.remove_all();
     let mut from = Offset::ZERO;
     while let Err(refusal) = finish_erased(leader, &mut from).await {
         tracing::debug!(group = %leader.queue.name, topic = %leader.topic, %from, %refusal, "a queue can't read; retrying");

@@ -367,6 +367,7 @@ impl Leader {
     fn begin_erasure(&self) -> Option<BoxFuture<'_, ()>> {
         let batches = &self.handle.batches;
         let erasure_version = batches.erasure_version();
+        batches.remove_all();
         if batches.replica.set().unwanted(self.handle.key.partition).end() > Offset::ZERO {
             return Some(Box::pin(erasure::check(self)));
         }

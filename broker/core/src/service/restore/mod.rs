@@ -13,12 +13,14 @@
 //! | `offsets` | pins the backups of the groups' offsets |
 //! | `source_ends`, `comparison` | read how far the source had got, and compare the pins with that |
 //! | `relations` | finds the topics' companions, and copies their relations |
+//! | `erasures` | continues the source's open erasures |
 //! | `settings` | plans the users, rules, configs and policies |
 //!
 //! Invariant: every command is tried on a copy of the catalog before the first one is submitted, except the pins and
 //! relations, which need the final ids. Each can be repeated.
 
 mod comparison;
+mod erasures;
 mod offsets;
 mod records;
 mod relations;
@@ -33,7 +35,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use busbar_machine::catalog::{Access, BucketCommand, Catalog, Command, Outcome, Pin, RestoreCommand};
+use busbar_machine::catalog::{Access, BucketCommand, Catalog, Command, Erasures, Outcome, Pin, RestoreCommand};
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, ops};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
@@ -255,7 +257,9 @@ impl RestoreHandler {
             self.authorizer.require(context, Access::DeleteTopic(topic.description.name.as_str())).await?;
         }
         let mut topics = topics::plan(node, &source, &target, request, &mut report).await?;
-        let starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
+        let erasures = source.catalog.erasures().clone();
+        let mut starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
+        starts.extend(erasures::commands(&erasures, &topics));
         let copies: Vec<_> = topics.iter().map(|topic| (topic.report.name.as_str(), topic.local_bytes)).collect();
         node.catalog.storage_quotas.check_copies(&target, &copies)?;
         let relations = Relations::plan(&source, target.feature_level(), &mut report);
@@ -274,7 +278,7 @@ impl RestoreHandler {
         let trial = Trial { catalog: target, report };
         let (settings, mut report) = self.rehearse(context, trial, starts, settings_source).await?;
 
-        self.submit(&mut topics, &relations, settings, finish_settings)
+        self.submit(&mut topics, &relations, &erasures, settings, finish_settings)
             .await
             .map_err(|refusal| with_context(refusal, "the restore is incomplete, and continues if it is run again"))?;
 
@@ -285,7 +289,7 @@ impl RestoreHandler {
         Ok(report)
     }
 
-    /// Tries the commands that create the topics, and then plans the settings of `settings_source`, if any. Both run on
+    /// Tries the commands for the topics and erasures, and then plans the settings of `settings_source`, if any. Both run on
     /// a blocking thread, against the trial's copy of the catalog.
     async fn rehearse(
         &self,
@@ -327,11 +331,13 @@ impl RestoreHandler {
         }
     }
 
-    /// Nothing is restored without its pin. So the pins come last, and no topic serves before its rules and policies.
+    /// Nothing is restored without its pin. So the pins come last, and no topic serves before its rules, policies
+    /// and erasures.
     async fn submit(
         &self,
         topics: &mut [PlannedTopic],
         relations: &Relations,
+        erasures: &Erasures,
         settings: Settings,
         finish_settings: Option<Command>,
     ) -> Result<(), Refusal> {
@@ -350,6 +356,7 @@ impl RestoreHandler {
         }
 
         self.submit_all(relations.commands(topics)).await?;
+        self.submit_all(erasures::commands(erasures, topics)).await?;
         self.submit_all(settings.policies).await?;
         self.submit_all(finish_settings.into_iter().collect()).await?;
         self.submit_all(topics.iter().flat_map(|topic| pin_commands(topic.id, &topic.pins)).collect()).await.map(drop)

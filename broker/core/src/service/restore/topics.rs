@@ -12,7 +12,7 @@ use busbar_machine::{
     group::PartitionKey,
 };
 use busbar_proto::{
-    PartitionId, ProducerId, Reason, Refusal, TopicId,
+    Offset, PartitionId, ProducerId, Reason, Refusal, TopicId,
     ops::{self, restored_topic::Status},
     topic_configs::{BACKUP, REMOTE_STORAGE},
 };
@@ -49,6 +49,10 @@ pub(super) struct PlannedTopic {
     /// The topic to create; `None` if an earlier restore has created the topic.
     pub(super) wanted: Option<RestoredTopic>,
     pub(super) pins: BTreeMap<PartitionId, Pin>,
+    /// The topic's id in the source; `None` unless the topic gets records.
+    pub(super) source: Option<TopicId>,
+    /// The pinned end of each partition that gets records.
+    ends: BTreeMap<PartitionId, Offset>,
     pub(super) report: ops::RestoredTopic,
     /// The bytes that the restore copies to the nodes' disks.
     pub(super) local_bytes: u64,
@@ -67,6 +71,11 @@ impl PlannedTopic {
         self.wanted.as_ref().is_some_and(|wanted| wanted.offset_backups > 0)
     }
 
+    /// The offset below which a partition gets the source's records.
+    pub(super) fn end_of(&self, partition: PartitionId) -> Offset {
+        self.ends.get(&partition).copied().unwrap_or_default()
+    }
+
     pub(super) fn set_id(&mut self, id: TopicId) {
         self.id = id;
         self.report.topic_id = Bytes::copy_from_slice(id.as_bytes());
@@ -83,6 +92,8 @@ impl PlannedTopic {
             id,
             wanted: None,
             pins: BTreeMap::new(),
+            source: None,
+            ends: BTreeMap::new(),
             report,
             local_bytes: 0,
             targets: Targets::new(),
@@ -98,7 +109,9 @@ impl PlannedTopic {
             return;
         }
 
+        self.source = Some(source);
         for (&partition, range) in members.iter().zip(pinned.pin.offsets()) {
+            self.ends.insert(partition, range.end);
             let here = PartitionKey { topic: self.id, partition };
             self.targets.insert(PartitionKey { topic: source, partition }, (here, range));
         }
