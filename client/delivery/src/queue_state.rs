@@ -335,7 +335,8 @@ pub fn mask_reasons(state: &[u8], selected: impl Fn(Offset) -> bool) -> Option<B
     let mut mask = |offset, reason: &str, bytes_after: usize| {
         let end = state.len() - bytes_after;
         // A reason that is not UTF-8 was decoded to another length.
-        let stored = masked.get_mut(end.saturating_sub(reason.len())..end).filter(|stored| **stored == *reason.as_bytes());
+        let stored =
+            masked.get_mut(end.saturating_sub(reason.len())..end).filter(|stored| **stored == *reason.as_bytes());
         if let Some(stored) = stored.filter(|_| selected(offset)) {
             stored.fill(b'*');
         }

@@ -334,10 +334,8 @@ impl Draft {
     async fn rewrite_one(&self, part: &Part, run: &mut Rewrite<'_>) -> Result<Option<Part>, BucketError> {
         if part.kind != PartKind::Index {
             let retained = self.read_retained(std::slice::from_ref(part)).await?;
-            let is_changed = retained.is_thinned
-                || part.has_foreign
-                || part.is_clipped()
-                || self.tree.manifest.has_deleted_in(part);
+            let is_changed =
+                retained.is_thinned || part.has_foreign || part.is_clipped() || self.tree.manifest.has_deleted_in(part);
             let copied = if is_changed || run.search.is_none() {
                 self.put_retained(retained, part.rank).await?
             } else {

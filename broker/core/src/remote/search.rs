@@ -144,7 +144,13 @@ impl Scanner {
 impl Findings {
     fn add(&mut self, kind: RemainderKind, partition: PartitionId, offsets: (Offset, Offset), detail: String) {
         if self.remains.len() < REMAINDERS_MAX {
-            self.remains.push(Remainder { kind, topic: None, partition: Some(partition), offsets: Some(offsets), detail });
+            self.remains.push(Remainder {
+                kind,
+                topic: None,
+                partition: Some(partition),
+                offsets: Some(offsets),
+                detail,
+            });
         }
     }
 }

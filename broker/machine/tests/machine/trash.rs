@@ -284,6 +284,44 @@ fn a_queue_gets_its_state_and_its_totals_back_until_the_topic_is_purged() {
 }
 
 #[test]
+fn an_overwrite_reaches_the_commit_and_the_passes_also_while_they_are_hidden() {
+    for is_hidden in [false, true] {
+        let mut shard = GroupShard::new();
+        let _ = apply(&mut shard, group::Command::RaiseToLevel15);
+        let _ = apply(&mut shard, group::Command::RaiseToLevel14);
+        let change = |topics, change| group::Command::Queue(Box::new(QueueCommand { now_ms: 5, topics, change }));
+        // Each reset ends a pass at the last commit. The last state has more appended than the proposer has seen.
+        for state in ["", "other!", "secret", "secret+"] {
+            let entries = vec![group::ResetEntry { key: KEY, offset: Offset::ZERO }];
+            let reset = group::Command::Reset { group: reader(), entries, force: false, topics: view(1, 1, "t") };
+            if !state.is_empty() {
+                let _ = apply(&mut shard, reset);
+            }
+            let claim = queue::Change::Claim { group: reader(), key: KEY, start: Offset::ZERO };
+            let claimed = apply(&mut shard, change(Some(view(1, 1, "t")), claim));
+            let group::Outcome::Queue(queue::Reply::Claimed(claimed)) = claimed else { panic!("{claimed:?}") };
+            let commit = QueueCommit {
+                group: reader(),
+                held: HeldClaim { key: KEY, claim: claimed.claim },
+                number: CommitNumber::new(1),
+                committed: Some(Committed { offset: Offset::ZERO, state: state.into(), record_time_ms: 9 }),
+                totals: Totals::default(),
+            };
+            let _ = apply(&mut shard, change(None, queue::Change::Commit(vec![commit])));
+        }
+        if is_hidden {
+            let _ = apply(&mut shard, without_topic(2));
+        }
+
+        let overwrite = group::StateOverwrite::new(reader(), KEY, b"secret", "******".into());
+        let _ = apply(&mut shard, change(None, queue::Change::Overwrite(overwrite)));
+        let states = shard.group(&reader()).unwrap().stored_states().map(|(_, state)| String::from_utf8_lossy(state));
+        let states: Vec<_> = states.filter(|state| !state.is_empty()).collect();
+        assert_eq!(states, ["other!", "******", "******+"]);
+    }
+}
+
+#[test]
 fn from_level_15_a_group_remembers_in_which_topic_its_offsets_were_deleted() {
     for has_level_15 in [false, true] {
         let mut shard = GroupShard::new();

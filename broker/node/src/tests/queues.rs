@@ -7,17 +7,21 @@ use busbar_broker::service::{
     groups::handler::JoinGroup,
     queues::{Action, Exchange, Leased, Settled, Settlement, Worker, WorkerKind, settings},
 };
+use busbar_env::state::all_keys;
 use busbar_machine::{
     catalog::{
         AclCommand, Catalog, Command, Effect, FeatureLevel, KafkaAcl, Operation, PatternType, ResourceType, TopicConfig,
     },
     group::{PartitionKey, queue::PartitionStatus},
+    partition::erasure::PartitionRule,
     transaction::Outcome,
 };
 use busbar_proto::{GroupName, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, batch};
 
 use super::{
-    CONTEXT, TIMEOUT, TOPIC, TestCluster, create, create_with, replica_counts::move_first_partition,
+    CONTEXT, TIMEOUT, TOPIC, TestCluster, create, create_with,
+    remote::erasure::{erase, is_closed, wait_for},
+    replica_counts::move_first_partition,
     transactions::Writer,
 };
 
@@ -287,5 +291,66 @@ async fn a_member_does_not_take_over_a_queue_that_has_a_lease() {
         }
     };
     assert_eq!(retry(&cluster, join).await, Some(Reason::GroupActive));
+    cluster.shutdown().await;
+}
+
+/// Whether a file or a checkpoint of any node has the text.
+fn is_stored(cluster: &TestCluster, text: &str) -> bool {
+    cluster.disks.iter().any(|disk| {
+        let has_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains(text);
+        let mut files = disk.files.paths().into_iter().filter_map(|path| disk.files.content(&path));
+        files.any(|file| has_text(&file)) || disk.state.scan(all_keys()).unwrap().iter().any(|(_, row)| has_text(row))
+    })
+}
+
+/// A queue that has given up offset 0 with a reason that quotes it, and can't store the dead letter yet. It has also
+/// read offsets 1 and 2.
+async fn with_waiting_letter() -> TestCluster {
+    let cluster = TestCluster::start_with(TopicConfig::default(), |config| config.groups.shards = 1).await;
+    let cluster = at_latest_level(cluster).await;
+    let changes = [(settings::DEAD_LETTER_TOPIC.to_owned(), Some(DEAD_LETTERS.to_string()))];
+    cluster.broker(0).queue_admin.set_settings(&CONTEXT, &group(), changes.into(), false).await.unwrap();
+    for value in [b"erased", b"stayed"] {
+        cluster.publish(value).await;
+    }
+
+    let leased = lease(&cluster, TOPIC).await;
+    settle(&cluster, &leased, Action::Reject { reason: "can't parse: the first".into() }).await;
+    status(&cluster, |it| it.leader.as_ref().is_some_and(|it| it.dead_letter_error.is_some())).await;
+    for shard in cluster.brokers().flat_map(|broker| broker.shards()) {
+        shard.group().checkpoint().await;
+    }
+    assert!(is_stored(&cluster, "can't parse"));
+    cluster
+}
+
+async fn erase_first_two(cluster: &TestCluster) {
+    let rule = PartitionRule { offsets: vec![(Offset::ZERO, Offset::new(2))], ..PartitionRule::default() };
+    let salt = erase(cluster.broker(0), TOPIC, &[], rule).await;
+    wait_for(cluster.broker(0), salt, is_closed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_neither_delivers_an_erased_record_nor_writes_its_dead_letter_and_keeps_no_reason() {
+    let cluster = with_waiting_letter().await;
+    erase_first_two(&cluster).await;
+    assert!(!is_stored(&cluster, "can't parse"));
+
+    create(cluster.broker(0), DEAD_LETTERS).await;
+    let leased = lease(&cluster, TOPIC).await;
+    assert_eq!(leased.records[0].offset, Offset::new(2));
+    settle(&cluster, &leased, Action::Ack).await;
+    let done = status(&cluster, |it| it.offset.get() == 3).await;
+    assert_eq!((done.totals.dead_letters, done.totals.dropped), (0, 0));
+    assert!(!is_stored(&cluster, "the first"));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_reason_of_an_erased_record_leaves_the_shards_while_its_topic_is_in_the_trash() {
+    let cluster = with_waiting_letter().await;
+    cluster.broker(0).topics.delete(&CONTEXT, TOPIC.to_string()).await.unwrap();
+    erase_first_two(&cluster).await;
+    assert!(!is_stored(&cluster, "can't parse"));
     cluster.shutdown().await;
 }

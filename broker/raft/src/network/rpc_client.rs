@@ -291,8 +291,8 @@ impl RpcClient {
         stall_timeout: Duration,
     ) -> Result<queue::Reply, Refusal> {
         use queue::Call::{
-            Change, Claim, Describe, Heartbeat, Inspect, Isolate, Publish, ReadIndex, ReportCanary, Resume, Status, TakeTurn,
-            Update, WorkerKinds,
+            Change, Claim, Describe, Heartbeat, Inspect, Isolate, Publish, ReadIndex, ReportCanary, Resume, Status,
+            TakeTurn, Update, WorkerKinds,
         };
         let purpose = match call {
             Claim { .. } | Resume { .. } | Update { .. } | Isolate { .. } | TakeTurn { .. } => Purpose::Queues,

@@ -17,8 +17,8 @@ use std::{
 
 use busbar_machine::{
     catalog::{
-        BucketReport, Catalog, Command, Erasure, ErasureCommand, ErasureId, ErasureStage, Pin, Remainder, RemainderKind,
-        Scan,
+        BucketReport, Catalog, Command, Erasure, ErasureCommand, ErasureId, ErasureStage, Pin, Remainder,
+        RemainderKind, Scan,
     },
     remote::ObjectId,
 };

@@ -153,7 +153,8 @@ async fn hides_deleted_records(node: &LocalNode, tree: &Tree, partition: Partiti
 
     let block = tree.block_at(partition, log_start).await?;
     let Some(first) = tree.batches(&block, log_start).await?.into_iter().next() else { return Ok(false) };
-    let retained = without_deleted(&node.remote, &node.admission.unpacker, first.clone(), &Unwanted::below(log_start)).await;
+    let retained =
+        without_deleted(&node.remote, &node.admission.unpacker, first.clone(), &Unwanted::below(log_start)).await;
     Ok(retained != Some(first))
 }
 

@@ -1,6 +1,7 @@
 //! Tests of one partition of a queue, without a node.
 
 mod backlog;
+mod erasure;
 mod leases;
 mod model;
 mod outage;

@@ -44,7 +44,8 @@ async fn finish_erased(leader: &Leader, from: &mut Offset) -> Result<(), Refusal
         // The records below the log start can't be read, and are a loss to retention.
         leader.truncate();
         let offsets = replica.bounds().0.max(*from)..unwanted.end();
-        let first = leader.queue.state.lock().partition(handle).and_then(|it| it.backlog.first_job(offsets, may_be_erased));
+        let first =
+            leader.queue.state.lock().partition(handle).and_then(|it| it.backlog.first_job(offsets, may_be_erased));
         let Some(first) = first else { return Ok(()) };
 
         replica.reader(first)?.readable().await?;

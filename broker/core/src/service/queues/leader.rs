@@ -26,8 +26,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Shared, WorkerKind, calls, clock, dead_letters, erasure, letter_target, policies::current_canary, reopen, source_of, timers,
-    turns,
+    Shared, WorkerKind, calls, clock, dead_letters, erasure, letter_target, policies::current_canary, reopen,
+    source_of, timers, turns,
 };
 use crate::{
     cluster::{LocalNode, floor, shards::locate},

@@ -23,7 +23,8 @@ pub(super) fn commands(source: &Erasures, topics: &[PlannedTopic]) -> Vec<Comman
 
     for topic in topics {
         let broken = topic.source.and_then(|id| source.broken_histories(id)).into_iter().flatten();
-        let restored: BTreeSet<_> = broken.filter(|(partition, offset)| *offset < topic.end_of(*partition)).copied().collect();
+        let restored: BTreeSet<_> =
+            broken.filter(|(partition, offset)| *offset < topic.end_of(*partition)).copied().collect();
         if !restored.is_empty() {
             // Such a piece creates no erasure, so its salt and time are not used.
             let piece = ErasurePiece { broken_histories: [(topic.id, restored)].into(), ..ErasurePiece::default() };

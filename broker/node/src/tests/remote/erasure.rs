@@ -1,18 +1,23 @@
-//! Erasure of the deleted records in a batch that also has retained ones.
+//! Erasure of deleted records in a batch that also has retained ones, and of the records that an administrator names.
 
-use busbar_broker::config::Millis;
+use busbar_broker::{config::Millis, partition::reader::Isolation, service::Broker};
 use busbar_env::bucket::MemoryBucket;
 use busbar_machine::{
-    catalog::{RemoteConfig, TopicConfig},
+    catalog::{
+        Backup, Catalog, Command, Erasure, ErasureCommand, ErasurePiece, FeatureLevel, RemainderKind, RemoteConfig,
+        TopicConfig,
+    },
+    partition::erasure::{KeyTag, PartitionRule, Salt},
     remote::Manifest,
 };
 use busbar_proto::{
-    Offset,
+    Offset, PartitionId, TopicId,
     batch::{self, BatchBuilder, BatchOptions, Compression, NO_HEADERS, ProducerState},
+    compaction::KeyHash,
 };
 
-use super::{BACKED_UP, TIERED, World, assert_has, send_batch, send_bytes, until, value};
-use crate::tests::healing::exports;
+use super::{BACKED_UP, TIERED, World, assert_has, read, send_batch, send_bytes, until, value};
+use crate::tests::{CONTEXT, TIMEOUT, TOPIC, healing::exports};
 
 const RECORDS: u64 = 4;
 
@@ -140,4 +145,136 @@ async fn a_batch_that_cannot_be_thinned_shows_in_the_metrics() {
         until(metric, || !is_zero(metric)).await;
     }
     world.node.shutdown().await;
+}
+
+/// Adds an erasure of these keys, with the same rule in each partition. Returns its salt.
+pub(in crate::tests) async fn erase(broker: &Broker, topic: TopicId, keys: &[&str], rule: PartitionRule) -> Salt {
+    let catalog = broker.catalog();
+    assert!(catalog.wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V15).await);
+    let salt = Salt(u128::from(catalog.read(Catalog::version)).to_be_bytes());
+    let partitions = catalog.read(|catalog| catalog.topics().stored_by_id(topic).unwrap().partition_count());
+    let target = (0..partitions).map(|partition| (PartitionId::new(partition), rule.clone())).collect();
+    let keys = keys.iter().map(|key| KeyTag::of(salt, KeyHash::of(key.as_bytes()))).collect();
+    let piece = ErasurePiece { keys, targets: [(topic, target)].into(), ..ErasurePiece::default() };
+
+    let add = ErasureCommand::Add { salt, topic, is_quiet: false, now_ms: 1, piece };
+    let _ = catalog.submit(Command::Erasure(add)).await.unwrap();
+    salt
+}
+
+pub(in crate::tests) fn keys_below(end: u64) -> PartitionRule {
+    PartitionRule { keys_below: Offset::new(end), ..PartitionRule::default() }
+}
+
+/// Waits until the erasure is as wanted.
+pub(in crate::tests) async fn wait_for(broker: &Broker, salt: Salt, is_wanted: impl Fn(&Erasure) -> bool) -> Erasure {
+    let has_it = |catalog: &Catalog| catalog.erasures().by_salt(salt).is_some_and(&is_wanted);
+    let is_reached = broker.catalog().wait_until(TIMEOUT, has_it).await;
+    let erasure = broker.catalog().read(|catalog| catalog.erasures().by_salt(salt).cloned()).unwrap();
+    assert!(is_reached, "{erasure:?}");
+    erasure
+}
+
+pub(in crate::tests) fn is_closed(erasure: &Erasure) -> bool {
+    !erasure.is_open()
+}
+
+fn has_remainder(erasure: &Erasure, kind: RemainderKind) -> bool {
+    erasure.buckets.values().flat_map(|report| &report.remains).any(|remainder| remainder.kind == kind)
+}
+
+/// Batches with a secret of Alice and then a record of Bob, in objects so small that the tree has an index.
+async fn with_secrets(partitions: u32, remote: RemoteConfig, batches: u64) -> World {
+    let world = World::start(partitions, TopicConfig { remote, ..TopicConfig::default() }, 1 << 10).await;
+    for number in 0..batches {
+        for replica in world.replicas() {
+            let mut builder = BatchBuilder::new(BatchOptions::default());
+            builder.push(1, Some(&b"alice"[..]), Some("secret".repeat(100).as_bytes()), NO_HEADERS).unwrap();
+            builder.push(1, Some(&b"bob"[..]), Some(value(number).as_bytes()), NO_HEADERS).unwrap();
+            send_batch(&replica, builder).await.await.unwrap().unwrap();
+        }
+    }
+    world.wait_until_uploaded().await;
+    assert!(world.bucket_has("secret"));
+    world
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_erased_key_has_left_the_bucket_when_its_erasure_closes() {
+    for partitions in [1, 2] {
+        let world = with_secrets(partitions, TIERED, 20).await;
+        world.wait_until_only_remote().await;
+        let broker = world.node.broker();
+
+        let before = world.paths("/objects/");
+        wait_for(broker, erase(broker, TOPIC, &["carol"], keys_below(40)).await, is_closed).await;
+        assert!(world.paths("/objects/").iter().all(|path| before.contains(path)), "no object had to change");
+
+        let erasure = wait_for(broker, erase(broker, TOPIC, &["alice"], keys_below(40)).await, is_closed).await;
+        assert!(!world.bucket_has("secret"));
+        assert!(!world.bucket_has("alice"));
+        assert_eq!(erasure.round, 1);
+        let scan = erasure.buckets.values().next().unwrap().scan;
+        assert_eq!((scan.partitions, scan.records), (partitions, 0));
+        assert!(scan.bytes > 20 * 300, "{scan:?}");
+
+        let world = world.restart(|_| {}).await;
+        for replica in world.replicas() {
+            let wanted: Vec<_> = (0..20).map(|number| (2 * number + 1, value(number))).collect();
+            assert_eq!(read(&replica, 0, Isolation::Committed).await.unwrap(), wanted);
+        }
+        world.node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_and_a_manifest_that_was_set_aside_keep_an_erasure_open_and_are_named() {
+    let world = with_secrets(1, BACKED_UP, 2).await;
+    let broker = world.node.broker();
+    let aside = {
+        let mut objects = world.bucket.objects.lock();
+        let (path, manifest) = objects.iter().rfind(|(path, _)| path.contains("/manifests/")).unwrap();
+        let aside = path.replace("/manifests/", "/diverged/");
+        let manifest = manifest.clone();
+        objects.insert(aside.clone(), manifest);
+        aside
+    };
+
+    *world.bucket.is_down.lock() = true;
+    let salt = erase(broker, TOPIC, &["alice"], keys_below(4)).await;
+    wait_for(broker, salt, |erasure| has_remainder(erasure, RemainderKind::Failure)).await;
+
+    *world.bucket.is_down.lock() = false;
+    wait_for(broker, salt, |erasure| has_remainder(erasure, RemainderKind::Diverged)).await;
+    assert!(world.bucket_has("secret"));
+
+    world.bucket.objects.lock().remove(&aside);
+    wait_for(broker, salt, is_closed).await;
+    assert!(!world.bucket_has("secret"));
+    world.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_erasure_reaches_the_objects_of_a_topic_in_the_trash_and_of_one_that_has_opted_out() {
+    for is_in_trash in [true, false] {
+        let mut world = with_secrets(1, BACKED_UP, 2).await;
+        // The trash keeps a topic for half of this time.
+        world.config.retention.erase_within_ms = Millis::new(86_400_000);
+        world.config.remote.delete_delay_ms = Millis::new(100);
+        world.config.remote.request_timeout_ms = Millis::new(1_000);
+        let world = world.restart(|_| {}).await;
+        let broker = world.node.broker();
+        assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V15).await);
+        if is_in_trash {
+            broker.topics.delete(&CONTEXT, "events".to_owned()).await.unwrap();
+        } else {
+            let opted_out = RemoteConfig { backup: Backup::Off, ..RemoteConfig::default() };
+            world.reconfigure(|config| config.remote = opted_out).await.unwrap();
+        }
+
+        wait_for(broker, erase(broker, TOPIC, &["alice"], keys_below(4)).await, is_closed).await;
+        assert!(!world.bucket_has("secret"));
+        assert_eq!(world.bucket_has(&value(1)), is_in_trash);
+        world.node.shutdown().await;
+    }
 }

@@ -1,7 +1,7 @@
 //! Tests of remote storage on one node, with a bucket in memory. The simulator has the failovers and moves.
 
 mod damage;
-mod erasure;
+pub(super) mod erasure;
 mod link;
 mod locked;
 mod mishaps;

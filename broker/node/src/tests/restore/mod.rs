@@ -2,6 +2,7 @@
 
 mod comparison;
 mod default_backups;
+mod erasures;
 mod flush;
 mod mishaps;
 mod relations;

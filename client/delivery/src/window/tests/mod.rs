@@ -8,6 +8,7 @@ mod recovery;
 mod spill;
 mod timers;
 mod timing;
+mod vanished;
 
 use super::*;
 
