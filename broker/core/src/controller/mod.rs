@@ -52,7 +52,7 @@ use replicas::{
 };
 use retention::{
     compaction::CompactionController, erasure::ErasureController, log_start::RetentionController,
-    merge::MergeController, reclaim::ReclaimController, tombstones::TombstoneController,
+    merge::MergeController, reclaim::ReclaimController, requested::RequestedErasures, tombstones::TombstoneController,
 };
 
 /// How long a shutdown waits for the replicas that are opening.
@@ -140,6 +140,7 @@ fn start_replicas(
 ) {
     let tasks = &node.tasks;
     tasks.spawn("reconcile", reconciler.run());
+    tasks.spawn("hide erased records", crate::cluster::erasures::follow(node.clone()));
     tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
     tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
 }
@@ -164,7 +165,9 @@ fn start_others(node: &Arc<LocalNode>) {
     tasks.spawn("merge", MergeController::new(node.clone()).run());
     // Erasure wakes compaction through this.
     let sealed = Arc::new(tokio::sync::Notify::new());
-    tasks.spawn("erasure", ErasureController::new(node.clone(), sealed.clone()).run());
+    let eraser = Arc::new(tokio::sync::Mutex::new(busbar_storage::Eraser::new(&node.engine)));
+    tasks.spawn("erasure", ErasureController::new(node.clone(), eraser.clone(), sealed.clone()).run());
+    tasks.spawn("requested erasures", RequestedErasures::new(node.clone(), eraser).run());
     tasks.spawn("compaction", CompactionController::new(node.clone(), sealed).run());
     tasks.spawn("key indexes", retention::key_indexes::maintain(node.clone()));
     tasks.spawn("scrub", Scrubber::new(node.clone()).run());

@@ -18,7 +18,7 @@ use std::{
 
 use busbar_proto::LogIndex;
 use busbar_storage::{Eraser, Removal};
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 
 use super::{
     compaction::{compacted_replicas, compaction_options},
@@ -40,9 +40,9 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 const PURGE_CHECKS: u32 = 100;
 const PURGE_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for erasing the journal, which yields to publishes.
-const JOURNAL_TIMEOUT: Duration = Duration::from_secs(900);
+pub(super) const JOURNAL_TIMEOUT: Duration = Duration::from_secs(900);
 /// Extra runs owe a pause of this many times their duration, so that no topic keeps the disk busy.
-const PAUSE_FACTOR: u32 = 3;
+pub(super) const PAUSE_FACTOR: u32 = 3;
 /// Extra runs may owe this much pause, a minute's worth of runs, so that one topic's occasional run delays no other
 /// topic.
 const PAUSE_OWED_MAX: Duration = Duration::from_secs(180);
@@ -50,17 +50,18 @@ const PAUSE_OWED_MAX: Duration = Duration::from_secs(180);
 /// Erases deleted records, twice within the configured time.
 pub(crate) struct ErasureController {
     node: Arc<LocalNode>,
-    eraser: Eraser,
+    /// Locked for one step at a time, so that a requested erasure does not wait for a whole run.
+    eraser: Arc<Mutex<Eraser>>,
     /// Wakes compaction.
     sealed: Arc<Notify>,
 }
 
 impl ErasureController {
-    pub(crate) fn new(node: Arc<LocalNode>, sealed: Arc<Notify>) -> Self {
-        Self { eraser: Eraser::new(&node.engine), node, sealed }
+    pub(crate) fn new(node: Arc<LocalNode>, eraser: Arc<Mutex<Eraser>>, sealed: Arc<Notify>) -> Self {
+        Self { node, eraser, sealed }
     }
 
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
         let interval = self.node.config.retention.erase_within_ms.duration() / 2;
         let check_interval = self.node.config.compaction.check_interval_ms.duration();
         let mut full_run_at = deadline_after(interval.min(FIRST_RUN_AFTER));
@@ -99,7 +100,7 @@ impl ErasureController {
 
     /// One run over `sets`: purges the logs, then erases the journal, the segments and the key indexes. A step that
     /// fails does not stop the later steps, and the first error is returned.
-    async fn erase(&mut self, sets: Vec<Arc<PartitionSet>>, is_full: bool) -> io::Result<()> {
+    async fn erase(&self, sets: Vec<Arc<PartitionSet>>, is_full: bool) -> io::Result<()> {
         let purge_result = purge_all(&sets).await;
 
         // Note the log starts first. Erasing the journal then moves the entries that set them into segments, after
@@ -107,10 +108,12 @@ impl ErasureController {
         for set in &sets {
             set.reclaimer().observe().await;
         }
-        let journal_result = tokio::time::timeout(JOURNAL_TIMEOUT, self.eraser.erase_journal())
+        let mut eraser = self.eraser.lock().await;
+        let journal_result = tokio::time::timeout(JOURNAL_TIMEOUT, eraser.erase_journal())
             .await
             .unwrap_or_else(|_| Err(io::Error::other("the journal is too busy, or the disk is full")));
-        let torn_tails_result = if is_full { self.eraser.erase_torn_tails().await } else { Ok(()) };
+        let torn_tails_result = if is_full { eraser.erase_torn_tails().await } else { Ok(()) };
+        drop(eraser);
         let segments_result = self.erase_segments(&sets).await;
 
         self.sealed.notify_one();
@@ -119,7 +122,7 @@ impl ErasureController {
     }
 
     /// Erases the deleted records in the segments of `sets`. Goes on after a failure, and returns the first error.
-    async fn erase_segments(&mut self, sets: &[Arc<PartitionSet>]) -> io::Result<()> {
+    async fn erase_segments(&self, sets: &[Arc<PartitionSet>]) -> io::Result<()> {
         // Find what each log needs. An entry in which a partition starts is *thinned*: it loses only some records.
         let mut removals = BTreeMap::new();
         let mut partly_deleted = Vec::new();
@@ -130,7 +133,7 @@ impl ErasureController {
         }
 
         // The engine erases what is purged, and seals the open segments that need a rewrite.
-        let mut result = self.eraser.erase_segments(&removals).await;
+        let mut result = self.eraser.lock().await.erase_segments(&removals).await;
 
         // Only sealed segments can be rewritten, so thinning, compaction and reclaiming come last.
         for (set, entries) in sets.iter().zip(partly_deleted) {

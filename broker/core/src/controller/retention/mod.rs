@@ -6,6 +6,7 @@
 //! | `reclaim` | frees the space of deleted records in shared groups | |
 //! | `merge` | merges small segments | |
 //! | `erasure` | removes deleted records from the disk | |
+//! | `requested` | removes the records of the catalog's erasures, and verifies that | `queues`, `shard_history` |
 //! | `compaction` | compacts partitions | |
 //! | `key_indexes` | removes the dead rows of key indexes | |
 //! | `tombstones` | advances tombstone horizons | |
@@ -19,4 +20,5 @@ pub(super) mod merge;
 mod queues;
 pub(super) mod reclaim;
 mod shard_history;
+pub(super) mod requested;
 pub(crate) mod tombstones;
