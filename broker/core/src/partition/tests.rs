@@ -21,6 +21,7 @@ macro_rules! test_both_layouts {
 mod compaction;
 mod conditions;
 mod due_index;
+mod erasure;
 mod isolation;
 mod key_expiry;
 mod key_index;

@@ -1,6 +1,7 @@
 //! Tests of erasure: deleted payloads leave every file, and live entries survive a power loss at any point.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -35,6 +36,24 @@ fn on_disk(vfs: &SimVfs) -> Vec<u64> {
 fn erase(engine: &LogEngine, eraser: &mut Eraser, removal: Removal) {
     driven(engine, eraser.erase_journal()).unwrap();
     driven(engine, eraser.erase_segments(&BTreeMap::from([(QUIET, removal), (BUSY, Removal::Purges)]))).unwrap();
+}
+
+#[test]
+fn maintenance_in_haste_pauses_only_beside_appends() {
+    let (engine, _) = open(&SimVfs::new());
+    let delay = || engine.core().delay_after(Duration::from_millis(3), 1 << 20);
+    let usual = delay();
+
+    let haste = Haste::new(&engine);
+    store(&engine, 1..=2);
+    let beside_appends = delay();
+    let duty_percent = engine.core().options.retire_duty_percent;
+    assert_eq!(beside_appends, Duration::from_millis(3) * (100 - duty_percent) / duty_percent);
+    assert_eq!(delay(), Duration::ZERO);
+
+    drop(haste);
+    assert!(usual > beside_appends);
+    assert!(delay() > beside_appends);
 }
 
 #[test]

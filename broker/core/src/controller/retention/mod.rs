@@ -19,6 +19,6 @@ pub(super) mod log_start;
 pub(super) mod merge;
 mod queues;
 pub(super) mod reclaim;
-mod shard_history;
 pub(super) mod requested;
+mod shard_history;
 pub(crate) mod tombstones;

@@ -21,7 +21,7 @@ use futures::FutureExt as _;
 use tokio::sync::oneshot;
 
 use super::{
-    World, compaction, isolation,
+    World, compaction, erasure, isolation,
     key_index::{key, put_to, restart_with, start, when_available},
 };
 use crate::partition::{
@@ -40,6 +40,7 @@ test_both_layouts!(
     a_lost_index_or_one_of_another_log_is_built_again,
     a_trim_deletes_all_rows_of_its_records,
     compaction_deletes_rows_and_moves_places,
+    an_erased_record_is_hidden_at_its_place_and_loses_its_rows,
     a_topic_without_scheduled_records_gets_no_index,
 );
 
@@ -338,6 +339,25 @@ async fn a_trim_deletes_all_rows_of_its_records(partitions: u32) {
     world.driven(set.stop(false)).await;
     world.keys.store.delete(set.group_id()).await.unwrap();
     assert!(due_rows().is_empty());
+    world.stop().await;
+}
+
+async fn an_erased_record_is_hidden_at_its_place_and_loses_its_rows(partitions: u32) {
+    let world = World::among(partitions).await;
+    for letter in *b"aba" {
+        put(&world, letter, &[(DELIVER_AT, 10)]).await;
+    }
+    let found = page(&world, &[range(0..3, 0)], 99, 10).await;
+    assert_eq!(offsets(&found), [0, 1, 2]);
+
+    let of_key = erasure::by_keys(&world, &[&key(&world.replica, b'a')]);
+    erasure::hide(&world, &[&of_key]);
+    let records = world.driven(world.replica.due_index().read(&found.rows, usize::MAX)).await.unwrap();
+    assert_eq!(Vec::from_iter(records.iter().map(Option::is_some)), [false, true, false]);
+
+    erasure::remove(&world, &[&of_key]).await;
+    erasure::hide(&world, &[]);
+    assert_eq!(all_waiting(&world).await, [1]);
     world.stop().await;
 }
 

@@ -95,7 +95,7 @@ async fn publish_in(world: &World, number: u64, keys: &str) -> oneshot::Receiver
 }
 
 /// Stores the only batch of each of these transactions. They are published at once, so they may share an entry.
-async fn begin(world: &World, numbers: Range<u64>, keys: &str) {
+pub(super) async fn begin(world: &World, numbers: Range<u64>, keys: &str) {
     let mut responses = Vec::new();
     for number in numbers {
         responses.push(publish_in(world, number, keys).await);

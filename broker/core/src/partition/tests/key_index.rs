@@ -25,7 +25,7 @@ use busbar_storage::{
 };
 use bytes::Bytes;
 
-use super::{SMALL_CACHE_BYTES, World, compaction, read_paths};
+use super::{SMALL_CACHE_BYTES, World, compaction, erasure, read_paths};
 use crate::{
     env::{
         Disk, StateError, StateStore, Tasks,
@@ -41,6 +41,7 @@ test_both_layouts!(
     an_index_older_than_removed_tombstones_is_rebuilt,
     a_damaged_entry_stops_a_rebuild_until_its_records_are_deleted,
     rows_below_the_log_start_are_ignored_and_swept,
+    rows_of_erased_records_are_ignored_and_swept,
     a_record_is_read_at_its_place_unless_it_is_compressed_or_has_moved,
 );
 
@@ -176,6 +177,29 @@ async fn history(world: &World, letter: u8, offsets: Range<u64>, limit: usize, n
     let keys = world.replica.key_index().unwrap();
     let found = when_available(world, async || keys.history(hash, offsets.clone(), limit, newest_first).await).await;
     found.into_iter().map(|record| record.offset.get()).collect()
+}
+
+async fn rows_of_erased_records_are_ignored_and_swept(partitions: u32) {
+    let world = start(Cleanup::Delete, partitions).await;
+    put(&world, "abbab").await;
+    store_tail(&world).await;
+    put(&world, "bba").await;
+    let of_key = erasure::by_keys(&world, &[&key(&world.replica, b'a')]);
+    let erasures = [&of_key, &erasure::by_offsets(&world, 1..3), &erasure::by_offsets(&world, 5..6)];
+    let check = async || {
+        assert_eq!(versions(&world, "ab").await, [None, Some(6)]);
+        assert!(history(&world, b'a', 0..9, 9, false).await.is_empty());
+        // Hidden rows take no room in a page, or the page would look like the last.
+        assert_eq!(history(&world, b'b', 0..9, 2, false).await, [4, 6]);
+    };
+
+    erasure::hide(&world, &erasures);
+    check().await;
+    erasure::remove(&world, &erasures).await;
+    erasure::hide(&world, &[]);
+    check().await;
+    assert_eq!(world.keys.record_rows().len(), 2);
+    world.stop().await;
 }
 
 async fn versions_and_histories_come_from_the_tail_and_the_store(partitions: u32) {

@@ -209,7 +209,8 @@ impl Job {
 
         let report = self.report_with(remains);
         if self.reported.as_ref() != Some(&report) {
-            if !submit(node, ErasureCommand::Report { id, round, stage, node: node.id(), report: report.clone() }).await {
+            if !submit(node, ErasureCommand::Report { id, round, stage, node: node.id(), report: report.clone() }).await
+            {
                 return;
             }
             let was_reported = self.reported.as_ref().is_some_and(|earlier| earlier.remains == report.remains);

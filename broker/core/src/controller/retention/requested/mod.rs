@@ -87,7 +87,8 @@ impl RequestedErasures {
             }
 
             let logs = node.engine.groups().into_iter().map(|group| GroupId::new(group.0));
-            let groups: BTreeSet<GroupId> = catalog.placement().sets_on(node.id()).map(|set| set.group).chain(logs).collect();
+            let groups: BTreeSet<GroupId> =
+                catalog.placement().sets_on(node.id()).map(|set| set.group).chain(logs).collect();
             for erasure in unfinished {
                 let mut job = Job::continued(earlier.remove(&erasure.id), erasure, node.id());
                 job.follow_replicas(node, catalog, &groups);
@@ -100,7 +101,8 @@ impl RequestedErasures {
     /// The stage of the job that has waited longest, so that no stream of new erasures starves a verification.
     fn due_stage(&self) -> Option<ErasureStage> {
         let now = timer_now();
-        let is_due = |job: &&Job| job.has_work() && job.due_at <= now && (!job.erasure.is_quiet || self.quiet_at <= now);
+        let is_due =
+            |job: &&Job| job.has_work() && job.due_at <= now && (!job.erasure.is_quiet || self.quiet_at <= now);
         self.jobs.values().filter(is_due).min_by_key(|job| job.due_at).map(|job| job.erasure.stage)
     }
 
