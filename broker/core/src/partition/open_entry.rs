@@ -18,7 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
     conditions::unmet,
-    key_expiry::{Decision, Expiries},
+    key_expiry::{Cause, Decision, Expiries},
     log::entry,
     request::{Publish, Respond, check_deadline},
     sequencer::{InFlight, PublishResult, Stored},
@@ -199,8 +199,8 @@ impl OpenEntry {
         self.add(slot, admission, content, (respond, None), in_flight);
     }
 
-    /// Like [`Self::admit`], for the tombstones of expired keys. The response says only that the caller may look the
-    /// keys up again.
+    /// Like [`Self::admit`], for the tombstones of expired or erased keys. The response is that of a duplicate if no
+    /// batch was stored.
     pub(super) fn admit_expiries(
         &mut self,
         sequencer: &mut Sequencer,
@@ -213,14 +213,17 @@ impl OpenEntry {
             Ok(Decision::Store(batch, hashes)) => {
                 let header = BatchHeader::parse(&batch).expect("a batch that was just built has a header");
                 let admission = sequencer.admit(&header);
-                if let Admission::Accept { base_offset } = admission {
+                if let Admission::Accept { base_offset } = admission
+                    && !hashes.is_empty()
+                {
                     sequencer.remember_keys(base_offset, hashes);
                 }
 
                 let records = header.record_count;
+                let expired = if expiries.cause() == Cause::Expired { records } else { 0 };
                 let metrics = metrics.clone();
                 let respond: Respond = Box::new(move |result: PublishResult| {
-                    metrics.record_expired_keys(if result.is_ok() { records } else { 0 });
+                    metrics.record_expired_keys(if result.is_ok() { expired } else { 0 });
                     respond(result);
                 });
                 let append_time_ms = expiries.stamps_time().then_some(now_ms);

@@ -1,4 +1,5 @@
-//! Ends the keys that have expired. [`busbar_delivery::key_expiry`] says which records ask for that.
+//! Ends the keys that have expired. [`busbar_delivery::key_expiry`] says which records ask for that. The tombstones of
+//! an erasure take the same path.
 //!
 //! ```text
 //!   a call meets an expired key ─┐
@@ -20,9 +21,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use self::tombstones::Basis;
-pub(super) use self::tombstones::Decision;
+pub(super) use self::tombstones::{Cause, Decision};
 pub(crate) use self::{leader_loop::expire_keys, tombstones::Expiries};
-use super::{Replica, key_index::Located, sequencer::no_leader};
+use super::{Replica, conditions::OpenLookup, key_index::Located, sequencer::no_leader};
 use crate::admission::budget::stopping;
 
 /// Returns the cluster's feature level, as this node knows it.
@@ -117,7 +118,6 @@ impl Replica {
             let hashes: Vec<KeyHash> = keys.values().map(|key| KeyHash::of(key)).collect();
             let open_lookup = self.open_lookup();
             let found = self.key_index()?.lookup(&hashes).await?;
-            let (log_start, _) = self.bounds();
 
             // The sequencer leaves out a key that it is not sure of, so the next round confirms each.
             let mut versions = found.versions.iter();
@@ -126,40 +126,89 @@ impl Replica {
                 return Ok(());
             }
 
-            let config = self.config();
-            let basis = Basis {
-                slot: self.slot(),
-                as_of: found.as_of,
-                log_start,
-                stamps_time: config.times.stamps_append_time,
-                _lookup: open_lookup,
-            };
-            let batch_bytes_max = BATCH_BYTES_TARGET.min(config.max_batch_bytes as usize);
-            self.store_tombstones(Expiries::in_batches(basis, &keys, batch_bytes_max)).await?;
+            let expired: Vec<_> = keys.iter().map(|(version, key)| (Some(*version), key.clone())).collect();
+            self.store_tombstones(Cause::Expired, &expired, found.as_of, open_lookup).await?;
         }
         Err(too_busy())
     }
 
-    async fn store_tombstones(&self, batches: Vec<Expiries>) -> Result<(), Refusal> {
-        let mut responses = Vec::with_capacity(batches.len());
-        for batch in batches {
+    /// Writes a tombstone for each key that still has its version, where `None` stands for an absent key. Returns their
+    /// number. Cancel safe.
+    pub(crate) async fn end_erased_versions(&self, mut keys: Vec<(Option<Offset>, Bytes)>) -> Result<u64, Refusal> {
+        let mut written = 0;
+        for _ in 0..ROUNDS_MAX {
+            let hashes: Vec<KeyHash> = keys.iter().map(|(_, key)| KeyHash::of(key)).collect();
+            let open_lookup = self.open_lookup();
+            let found = self.key_index()?.lookup(&hashes).await?;
+            let mut versions = found.versions.iter();
+            keys.retain(|(version, _)| versions.next() == Some(version));
+            if keys.is_empty() {
+                return Ok(written);
+            }
+
+            let batches = self.store_tombstones(Cause::RecordErased, &keys, found.as_of, open_lookup).await?;
+            let mut are_stored = batches.iter().flat_map(|(count, at)| std::iter::repeat_n(at.is_some(), *count));
+            let before = keys.len();
+            keys.retain(|_| are_stored.next() != Some(true));
+            written += (before - keys.len()) as u64;
+        }
+        Err(too_busy())
+    }
+
+    /// Writes a tombstone for each key, whatever its version, and returns their offsets. Cancel safe.
+    pub(crate) async fn end_erased_keys(&self, keys: &[Bytes]) -> Result<Vec<Offset>, Refusal> {
+        let keys: Vec<_> = keys.iter().map(|key| (None, key.clone())).collect();
+        let (_, high_watermark) = self.bounds();
+        let mut offsets = Vec::with_capacity(keys.len());
+        for (count, at) in self.store_tombstones(Cause::KeyErased, &keys, high_watermark, self.open_lookup()).await? {
+            let base_offset = at.ok_or_else(no_leader)?;
+            offsets.extend((0..count as u64).map(|index| base_offset.advance(index)));
+        }
+        Ok(offsets)
+    }
+
+    /// `as_of` is that of the lookup which has found the versions. Returns the number of keys in each batch, in their
+    /// order, and the batch's offset if the batch was stored.
+    async fn store_tombstones(
+        &self,
+        cause: Cause,
+        keys: &[(Option<Offset>, Bytes)],
+        as_of: Offset,
+        lookup: Arc<OpenLookup>,
+    ) -> Result<Vec<(usize, Option<Offset>)>, Refusal> {
+        let config = self.config();
+        let basis = Basis {
+            cause,
+            has_key_index: config.key_index,
+            slot: self.slot(),
+            as_of,
+            log_start: self.bounds().0,
+            stamps_time: config.times.stamps_append_time,
+            _lookup: lookup,
+        };
+        let batch_bytes_max = BATCH_BYTES_TARGET.min(config.max_batch_bytes as usize);
+
+        let mut responses = Vec::new();
+        for batch in Expiries::in_batches(basis, keys, batch_bytes_max) {
+            let count = batch.key_count();
             let (sender, response) = oneshot::channel::<super::PublishResult>();
             self.set().queue_expiries(batch, Box::new(move |result| drop(sender.send(result)))).await?;
-            responses.push(response);
+            responses.push((count, response));
         }
 
-        for response in responses {
+        let mut batches = Vec::with_capacity(responses.len());
+        for (count, response) in responses {
             match response.await.map_err(|_| stopping())? {
                 // The doubt concerns the tombstone. The caller's own request has had no effect yet.
                 Err(refusal) if refusal.reason == Reason::OutcomeUnknown => return Err(no_leader()),
                 Err(refusal) => return Err(refusal),
-                Ok(_) => {}
+                Ok(stored) => batches.push((count, (!stored.duplicate).then_some(stored.base_offset))),
             }
         }
-        Ok(())
+        Ok(batches)
     }
 }
 
 fn too_busy() -> Refusal {
-    Refusal::new(Reason::Overloaded, "the keys change too fast to delete those that have expired: retry")
+    Refusal::new(Reason::Overloaded, "the keys change too fast for the leader to write their tombstones: retry")
 }

@@ -1,7 +1,7 @@
-//! The batch of tombstones for some expired keys. The sequencer builds it, because only there is it known which keys
-//! still have their versions. So a key that was renewed stays, and does not hold up the others.
+//! The batch of tombstones for some expired or erased keys. The sequencer builds it, because only there is it known
+//! which keys still have their versions. So a key that was renewed stays.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use busbar_delivery::key_expiry::EXPIRED_HEADER;
 use busbar_machine::partition::{Conditions, KeyCheck, Sequencer, Slot, Verdict};
@@ -21,9 +21,25 @@ const BATCH_FRAMING_BYTES: usize = 64;
 /// More than a tombstone takes beside its key.
 const RECORD_FRAMING_BYTES: usize = 64;
 
+/// The header of the tombstone that an erasure writes.
+const ERASED_HEADER: &str = "busbar-key-erased";
+
+/// Why the leader ends keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::partition) enum Cause {
+    /// Their values have expired. A key with another version does not hold up the others.
+    Expired,
+    /// Their last records are erased. The batch has all keys or none, so that the response tells which are ended.
+    RecordErased,
+    /// All their records are erased, so no version matters.
+    KeyErased,
+}
+
 /// The lookup that has found the keys at their versions.
 #[derive(Clone)]
 pub(super) struct Basis {
+    pub(super) cause: Cause,
+    pub(super) has_key_index: bool,
     pub(super) slot: Slot,
     pub(super) as_of: Offset,
     pub(super) log_start: Offset,
@@ -32,17 +48,17 @@ pub(super) struct Basis {
     pub(super) _lookup: Arc<OpenLookup>,
 }
 
-/// Expired keys of one partition, whose tombstones fit into one batch.
+/// Keys of one partition, whose tombstones fit into one batch.
 pub(crate) struct Expiries {
     basis: Basis,
-    /// Each key with the version that has expired.
-    keys: Vec<(Offset, KeyHash, Bytes)>,
+    /// Each key with the version that it must still have; `None` for an absent key.
+    keys: Vec<(Option<Offset>, KeyHash, Bytes)>,
     bytes: usize,
 }
 
 /// What the sequencer does for some [`Expiries`].
 pub(in crate::partition) enum Decision {
-    /// The sequencer stores this batch, which has these keys.
+    /// The sequencer stores this batch, which has these keys. The list is empty in a topic without a key index.
     Store(Bytes, Vec<Keyed>),
     /// No key needs a tombstone, if the records in flight up to this offset are stored.
     Wait(Offset),
@@ -52,7 +68,7 @@ pub(in crate::partition) enum Decision {
 
 impl Expiries {
     /// Divides the keys into batches of at most `bytes_max`, or of one key.
-    pub(super) fn in_batches(basis: Basis, keys: &BTreeMap<Offset, Bytes>, bytes_max: usize) -> Vec<Self> {
+    pub(super) fn in_batches(basis: Basis, keys: &[(Option<Offset>, Bytes)], bytes_max: usize) -> Vec<Self> {
         let empty = || Self { basis: basis.clone(), keys: Vec::new(), bytes: BATCH_FRAMING_BYTES };
         let mut batches = Vec::new();
         let mut open = empty();
@@ -66,6 +82,14 @@ impl Expiries {
         }
         batches.push(open);
         batches
+    }
+
+    pub(super) fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub(in crate::partition) fn cause(&self) -> Cause {
+        self.basis.cause
     }
 
     pub(in crate::partition) fn slot(&self) -> Slot {
@@ -86,7 +110,7 @@ impl Expiries {
     /// # Errors
     /// A key is too large for any batch.
     pub(in crate::partition) fn decide(&self, sequencer: &mut Sequencer, now_ms: i64) -> Result<Decision, Refusal> {
-        let Basis { as_of, log_start, .. } = self.basis;
+        let Basis { cause, has_key_index, as_of, log_start, .. } = self.basis;
         let options =
             BatchOptions { compression: Compression::None, max_bytes: limits::LARGE_BATCH_BYTES_MAX as usize };
         let mut builder = BatchBuilder::large(options, self.bytes);
@@ -95,15 +119,19 @@ impl Expiries {
 
         for &(version, hash, ref key) in &self.keys {
             let mut check = |expected: Option<Offset>| {
-                let checks = vec![KeyCheck { key: hash, expected, looked_up: Some(version) }];
+                let checks = vec![KeyCheck { key: hash, expected, looked_up: version }];
                 sequencer.check_keys(&Conditions { as_of, log_start, checks })
             };
             // The planted bug is deliberate, for the simulator's self-test.
-            let deletes_any_value = planted(Bug::ExpireRenewedKey) && check(None) != Verdict::Admit;
-            match if deletes_any_value { Verdict::Admit } else { check(Some(version)) } {
+            let deletes_any_value =
+                cause == Cause::KeyErased || (planted(Bug::ExpireRenewedKey) && check(None) != Verdict::Admit);
+            match if deletes_any_value { Verdict::Admit } else { check(version) } {
                 Verdict::Admit => {
-                    let headers = [(EXPIRED_HEADER, version.get().to_string())];
-                    builder.push(now_ms, Some(&key[..]), None, &headers).map_err(|_| too_large(version))?;
+                    let header = match (cause, version) {
+                        (Cause::Expired, Some(version)) => (EXPIRED_HEADER, version.get().to_string()),
+                        _ => (ERASED_HEADER, "true".to_owned()),
+                    };
+                    builder.push(now_ms, Some(&key[..]), None, &[header]).map_err(|_| too_large(key.len()))?;
                     hashes.push(Keyed { hash, tombstone: true });
                 }
                 Verdict::Contested(offset) => last_in_flight = last_in_flight.max(Some(offset)),
@@ -111,13 +139,13 @@ impl Expiries {
             }
         }
 
-        if builder.is_empty() {
+        if builder.is_empty() || (cause == Cause::RecordErased && hashes.len() < self.keys.len()) {
             return Ok(last_in_flight.map_or(Decision::Nothing, Decision::Wait));
         }
-        Ok(Decision::Store(builder.build(ProducerState::NONE), hashes))
+        Ok(Decision::Store(builder.build(ProducerState::NONE), if has_key_index { hashes } else { Vec::new() }))
     }
 }
 
-fn too_large(version: Offset) -> Refusal {
-    Refusal::new(Reason::BatchTooLarge, format!("the key of the record at offset {version} is too large to expire"))
+fn too_large(key_bytes: usize) -> Refusal {
+    Refusal::new(Reason::BatchTooLarge, format!("a key of {key_bytes} bytes is too large for a tombstone"))
 }

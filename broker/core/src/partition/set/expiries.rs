@@ -8,7 +8,7 @@ use super::{PartitionSet, deleted};
 use crate::{
     admission::budget::stopping,
     partition::{
-        key_expiry::{Expiries, Support},
+        key_expiry::{Cause, Expiries, Support},
         request::{Request, Respond},
     },
 };
@@ -29,8 +29,8 @@ impl PartitionSet {
         self.clock.unix_ms()
     }
 
-    /// Queues the tombstones of expired keys. They pass the storage quota, and may use the disk's reserve, so that reads
-    /// go on. `respond` is called only after `Ok`. Cancel safe.
+    /// Queues the tombstones of expired or erased keys. They pass the storage quota, and may use the disk's reserve, so
+    /// that reads go on. `respond` is called only after `Ok`. Cancel safe.
     pub(in crate::partition) async fn queue_expiries(
         &self,
         expiries: Expiries,
@@ -38,11 +38,12 @@ impl PartitionSet {
     ) -> Result<(), Refusal> {
         self.require_leading()?;
         self.require_restored()?;
-        if self.is_in_trash() {
+        // An erasure also covers the trash, and an undelete must not bring an older value back.
+        if self.is_in_trash() && expiries.cause() == Cause::Expired {
             return Err(deleted());
         }
         if self.disk.is_full() {
-            let message = "a key has expired, and the disk is too full for its tombstone: retry once space is freed";
+            let message = "the disk is too full for the tombstone of an expired or erased key: retry once space is freed";
             return Err(Refusal::new(Reason::DiskFull, message).retry_after(Duration::from_secs(1)));
         }
 

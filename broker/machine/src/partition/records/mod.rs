@@ -95,6 +95,13 @@ impl<'a> RawRecord<'a> {
         }
         found
     }
+
+    /// The names and values of the record's headers, in their order, up to the first malformed one.
+    pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + use<'a> {
+        let mut rest = self.headers;
+        let count = number(&mut rest).unwrap_or(0);
+        (0..count).map_while(move |_| Some((nullable(&mut rest)??, nullable(&mut rest)?)))
+    }
 }
 
 /// A decompressed batch whose records are well formed and in offset order.
