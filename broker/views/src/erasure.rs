@@ -28,7 +28,7 @@ pub struct ErasedTopic {
     pub role: Option<String>,
     pub in_trash: bool,
     pub partitions: u32,
-    /// Null for keys, whose records only the erasure itself counts.
+    /// For keys, null unless a preview has counted them in a key index or with a short read.
     #[schema(required)]
     pub records: Option<u64>,
     /// The tombstones that keep older values from coming back.
@@ -80,7 +80,7 @@ pub struct ErasureScan {
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct ErasureNote {
-    /// `waiting`, `remainder`, `other_topic`, `stays` or `out_of_reach`.
+    /// `preview`, `waiting`, `remainder`, `other_topic`, `stays` or `out_of_reach`.
     pub kind: String,
     pub message: String,
     /// Whether this keeps the erasure from being complete.
@@ -123,7 +123,7 @@ pub async fn start(admin: &Admin, topic: TopicId, records: Erase) -> Result<Eras
         id: some_unless_zero(response.id),
         topics: response.topics.into_iter().map(ErasedTopic::from).collect(),
         notes,
-        unconfirmed_nodes: response.unconfirmed_nodes.into_iter().map(u64::from).collect(),
+        unconfirmed_nodes: response.unconfirmed_nodes,
     })
 }
 
@@ -184,7 +184,7 @@ impl From<ops::ErasureReceipt> for ErasureReceipt {
 impl From<ops::ErasureScan> for ErasureScan {
     fn from(scan: ops::ErasureScan) -> Self {
         Self {
-            node: scan.node.map(u64::from),
+            node: scan.node,
             topic: scan.topic,
             partitions: scan.partitions,
             at_ms: scan.at_ms,

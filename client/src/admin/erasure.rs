@@ -117,7 +117,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// The caller may not manage the topic, an offset is not written yet, a partition has no leader, or a limit is
+    /// The caller lacks the admin right, an offset is not written yet, a partition has no leader, or a limit is
     /// reached. After an error with side effects, the erasure may have begun. Repeating it is harmless.
     pub async fn erase(&self, topic: &str, records: Erase) -> Result<ops::EraseResponse, ClientError> {
         self.erase_by_id(self.find_topic_id(topic).await?, records).await
@@ -166,15 +166,14 @@ impl Admin {
     /// The receipt of an erasure, as far as it has come. Only `is_complete` says that no copy remains in the cluster.
     ///
     /// # Errors
-    /// The cluster has no such erasure, or the caller may not manage its topic.
+    /// The cluster has no such erasure, or the caller lacks the admin right.
     pub async fn erasure(&self, id: u64) -> Result<ops::ErasureReceipt, ClientError> {
         let mut request = ops::GetErasureRequest::default();
         request.id = id;
         self.cluster.ask("get the erasure's receipt", &request).await
     }
 
-    /// The erasures of one topic, or of all that the caller may manage. The newest comes first, and scans and notes
-    /// are left out.
+    /// The erasures of one topic, or of all. The newest comes first, and scans and notes are left out.
     ///
     /// # Errors
     /// As [`Self::find_topic_id`].

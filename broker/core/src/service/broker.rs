@@ -12,6 +12,7 @@ use super::{
     describe::DescribeHandler,
     diagnostics::DiagnosticsHandler,
     entity_configs::EntityConfigHandler,
+    erasure::ErasureHandler,
     fetch::FetchHandler,
     groups::{
         authorized_admin::AuthorizedGroupAdmin, canaries::CanaryHandler, canary_rollback::Rollbacks,
@@ -91,6 +92,7 @@ pub struct Handlers {
     pub diagnostics: DiagnosticsHandler,
     pub topics: TopicHandler,
     pub renames: RenameHandler,
+    pub erasures: ErasureHandler,
     pub relations: RelationHandler,
     pub entity_configs: EntityConfigHandler,
     pub users: UserHandler,
@@ -137,6 +139,7 @@ impl Broker {
             placement: PlacementHandler::new(node.clone(), authorizer.clone()),
             describe: DescribeHandler::new(node.clone(), authorizer.clone()),
             renames: RenameHandler::new(node.clone(), authorizer.clone()),
+            erasures: ErasureHandler::start(node.clone(), authorizer.clone()),
             topics: TopicHandler::new(node.clone(), authorizer.clone()),
             relations: RelationHandler::new(node.clone(), authorizer.clone()),
             cluster_admin: ClusterAdminHandler::new(node.clone(), authorizer.clone()),

@@ -11,6 +11,7 @@
 //! | `publish_throttle` | the rate limits of a stream of publishes |
 //! | `record_check` | whether the records of a Kafka client's batch can be read |
 //! | `topic_lookup`, `delete_records` | the topics of a request that names many; deleting a partition's oldest records |
+//! | `erasure` | erases given offsets or keys, and writes the receipt |
 //! | `topic_matching` | the topics that a reader's patterns match |
 //! | `fetch` | offset lookups and the read loop of a subscription |
 //! | [`keys`] | conditional publishes and reads by key |
@@ -56,6 +57,7 @@ mod describe;
 pub mod diagnostics;
 mod elections;
 pub mod entity_configs;
+mod erasure;
 pub mod fetch;
 pub mod groups;
 mod join;

@@ -12,8 +12,8 @@ use busbar_machine::{
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
     FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse,
-    Leaders as LeaderReport, ProbeManifestRequest, ProbeManifestResponse, RecordTime, RecordTimes, SurveyQuestion,
-    SurveyRecordsRequest, SurveyRecordsResponse,
+    Leaders as LeaderReport, PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest,
+    ProbeManifestResponse, RecordTime, RecordTimes, SurveyQuestion, SurveyRecordsRequest, SurveyRecordsResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -22,6 +22,7 @@ use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
 use super::{
+    erasure,
     groups::{
         admin::{LedGroups, ResetOffsets},
         record_times,
@@ -199,6 +200,14 @@ impl PeerHooks for PeerHandler {
             }
             Ok(survey::respond(&node, topic, &request).await)
         })
+    }
+
+    fn prepare_erasure(
+        &self,
+        request: PrepareErasureRequest,
+    ) -> BoxFuture<'static, Result<PrepareErasureResponse, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { erasure::leader::respond(&serving(&cell)?, request).await })
     }
 
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal> {

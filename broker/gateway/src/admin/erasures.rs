@@ -97,7 +97,7 @@ struct ErasureList {
     page: PageInfo,
 }
 
-/// List the erasures of the topics that the caller may manage
+/// List the erasures
 #[utoipa::path(get, path = "/v1/erasures", tag = "topics", params(ErasureFilter, Paging),
     responses((status = OK, description = "The erasures, newest first.", body = ErasureList)))]
 async fn list_erasures(

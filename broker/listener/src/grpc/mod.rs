@@ -8,6 +8,7 @@ mod convert;
 mod data;
 mod deliveries;
 mod diagnostics;
+mod erasures;
 mod group_offsets;
 mod groups;
 mod health;
@@ -98,6 +99,7 @@ pub fn serve_clients(
         .add_service(topics)
         .add_service(users::server(broker.clone()))
         .add_service(restores::server(broker.clone()))
+        .add_service(erasures::server(broker.clone()))
         .add_service(settings::server(broker.clone()))
         .add_service(monitoring)
         .add_service(diagnostics::server(broker.clone()))

@@ -13,7 +13,7 @@ const PAST: [(&str, &str); 1] = [(EXPIRES_AT, "1000000000000")];
 const FUTURE: [(&str, &str); 1] = [(EXPIRES_AT, "7000000000000")];
 const PAST_COPY: [(&str, &str); 2] = [PAST[0], ("busbar-shadow-origin", "source/0/7")];
 
-struct Unlimited;
+pub(super) struct Unlimited;
 
 impl ResponseMemory for Unlimited {
     fn available(&self) -> BoxFuture<'_, ()> {

@@ -4,6 +4,7 @@ mod availability;
 mod canary;
 mod conditions;
 mod elections;
+mod erase_requests;
 mod erased_replicas;
 mod feature_level;
 mod group_init;

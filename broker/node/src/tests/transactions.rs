@@ -54,6 +54,8 @@ fn response() -> (Respond, oneshot::Receiver<PublishResult>) {
 pub(super) struct Writer {
     pub(super) id: TransactionalId,
     pub(super) producer: Producer,
+    /// The key of each record.
+    pub(super) key: Option<&'static str>,
     adds_partition: bool,
 }
 
@@ -71,12 +73,12 @@ impl Writer {
                 .await
         };
         let producer = retry(brokers, init).await.unwrap();
-        Self { id, producer, adds_partition: true }
+        Self { id, producer, key: None, adds_partition: true }
     }
 
     fn batch(&self, sequence: i32) -> PublishBatch {
         let mut builder = BatchBuilder::new(BatchOptions::default());
-        builder.push(1_000, None, Some(b"in a transaction"), NO_HEADERS).unwrap();
+        builder.push(1_000, self.key.map(str::as_bytes), Some(b"in a transaction"), NO_HEADERS).unwrap();
         let Producer { id, epoch } = self.producer;
         PublishBatch {
             batch: builder.build_transactional(ProducerState { id, epoch, sequence: Sequence::new(sequence) }).into(),

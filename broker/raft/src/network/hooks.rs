@@ -59,9 +59,10 @@ pub trait PeerHooks: Send + Sync + 'static {
         request: SurveyRecordsRequest,
     ) -> BoxFuture<'static, Result<SurveyRecordsResponse, Refusal>>;
     /// Takes one step of an erasure's request, in the partitions that this node leads.
-    fn prepare_erasure(&self, _: PrepareErasureRequest) -> BoxFuture<'static, Result<PrepareErasureResponse, Refusal>> {
-        Box::pin(async { Err(Refusal::new(busbar_proto::Reason::FailedPrecondition, "this node can't erase records")) })
-    }
+    fn prepare_erasure(
+        &self,
+        request: PrepareErasureRequest,
+    ) -> BoxFuture<'static, Result<PrepareErasureResponse, Refusal>>;
     /// Lists the consumer groups of the shards that this node leads.
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.

@@ -264,6 +264,10 @@ fn security_and_policies() -> Vec<Row> {
         "Restores/TakeOverBucket", "admin", TakeOverBucketRequest {};
         "Restores/DescribeBackup", "monitor", DescribeBackupRequest {};
         "Restores/UploadAll", "admin", UploadAllRequest {};
+        "Erasures/Erase", "admin", EraseRequest {};
+        "Erasures/Erase", "admin", EraseRequest { dry_run: true };
+        "Erasures/GetErasure", "admin", GetErasureRequest { id: 1 };
+        "Erasures/ListErasures", "admin", ListErasuresRequest {};
         "Settings/ApplySettings", "admin", ApplySettingsRequest {};
         "Settings/ExportSettings", "admin", ExportSettingsRequest {};
         "Users/WhoAmI", "", WhoAmIRequest {};

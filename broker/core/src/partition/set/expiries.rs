@@ -43,7 +43,8 @@ impl PartitionSet {
             return Err(deleted());
         }
         if self.disk.is_full() {
-            let message = "the disk is too full for the tombstone of an expired or erased key: retry once space is freed";
+            let message =
+                "the disk is too full for the tombstone of an expired or erased key: retry once space is freed";
             return Err(Refusal::new(Reason::DiskFull, message).retry_after(Duration::from_secs(1)));
         }
 

@@ -237,14 +237,19 @@ impl Call<'_> {
     }
 
     /// The log start, which tells clients that a history may lack its start if it is above 0. A copy begins at offset 0
-    /// even if it lacks its source's oldest records, so it reports 1 then.
-    fn history_start(&self, topic: TopicId) -> Offset {
-        let is_truncated = self.handler.node.catalog.read(|catalog| {
-            let value = catalog.topics().by_id(topic).and_then(|topic| topic.properties.get(HISTORY_TRUNCATED));
-            value.is_some_and(|value| value == "true")
-        });
+    /// even if it lacks its source's oldest records, so it reports 1 then. If an erasure has removed the record before
+    /// one of `page`, the key's history starts at that one.
+    fn history_start(&self, topic: TopicId, page: &[Located]) -> Offset {
+        let partition = self.replica.partition();
         let (log_start, _) = self.replica.bounds();
-        log_start.max(Offset::new(is_truncated.into()))
+        self.handler.node.catalog.read(|catalog| {
+            let value = catalog.topics().by_id(topic).and_then(|topic| topic.properties.get(HISTORY_TRUNCATED));
+            let is_truncated = value.is_some_and(|value| value == "true");
+            let after_erased = catalog.erasures().broken_histories(topic).and_then(|broken| {
+                page.iter().map(|record| record.offset).filter(|offset| broken.contains(&(partition, *offset))).max()
+            });
+            log_start.max(Offset::new(is_truncated.into())).max(after_erased.unwrap_or_default())
+        })
     }
 
     async fn history(mut self, request: &KeyHistory) -> Result<HistoryPage, Refusal> {
@@ -268,7 +273,7 @@ impl Call<'_> {
                 // The extra record tells whether there are more.
                 index.history(hash, range, limit + 1, request.newest_first).await?
             };
-            let log_start = self.history_start(request.topic);
+            let log_start = self.history_start(request.topic, &records[..records.len().min(limit)]);
 
             let wanted: Vec<Wanted<'_>> =
                 records.iter().take(limit).map(|&record| Wanted { key: &request.key, record }).collect();

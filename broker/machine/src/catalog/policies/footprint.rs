@@ -46,7 +46,7 @@ impl Footprint {
     }
 
     /// Whether the document's splits and shadows take records of `topic`.
-    fn routes(&self, topic: &str) -> bool {
+    pub fn routes(&self, topic: &str) -> bool {
         let is_selected = self.topics.is_empty() || self.topics.iter().any(|pattern| pattern.matches(topic));
         is_selected && !self.targets.is_empty() && !self.targets.iter().any(|target| target == topic)
     }
