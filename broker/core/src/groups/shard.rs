@@ -189,8 +189,8 @@ impl Shard {
         tokio::time::timeout(BARRIER_TIMEOUT, reached).await.unwrap_or(false).then_some(()).ok_or_else(no_leader)
     }
 
-    /// The entry that a replica must apply to have everything that was committed before the call. Fails unless this node
-    /// leads. Cancel safe.
+    /// The entry that a replica must apply to have everything that was committed before the call. Fails unless this
+    /// node leads. Cancel safe.
     pub(crate) async fn read_index(&self) -> Result<u64, Refusal> {
         self.read_barrier().await?;
         Ok(self.group.machine().applied().at.index.get())

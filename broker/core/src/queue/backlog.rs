@@ -215,8 +215,8 @@ impl Backlog {
         self.jobs.within(offsets).map(|(offset, _)| offset).find(|offset| may_be_erased(*offset))
     }
 
-    /// Finishes the jobs in any phase whose records `chunk` lacks and that `may_be_erased`. The chunk must have been read
-    /// with uncommitted records. Returns the finished jobs.
+    /// Finishes the jobs in any phase whose records `chunk` lacks and that `may_be_erased`. The chunk must have been
+    /// read with uncommitted records. Returns the finished jobs.
     pub(super) fn finish_erased(&mut self, chunk: &Chunk, may_be_erased: impl Fn(Offset) -> bool) -> Vec<Offset> {
         let offsets = self.jobs.within(chunk.offsets.clone()).map(|(offset, _)| offset);
         let erased: Vec<Offset> = offsets.filter(|offset| may_be_erased(*offset) && !chunk.has(*offset)).collect();

@@ -397,8 +397,8 @@ impl Jobs {
         self.mark_done(offset, offset.advance(1));
     }
 
-    /// Marks a leased job as done, and keeps it until its lease ends, with any outcome. Its worker may still be at work,
-    /// so the job keeps its key. And a Kafka worker's other settlements would be refused together with this job's.
+    /// Marks a leased job as done, and keeps it until its lease ends, with any outcome. Its worker may still be at
+    /// work, so the job keeps its key. Without the job, a Kafka worker's other settlements would be refused too.
     pub(super) fn finish_leased(&mut self, offset: Offset) {
         self.unavailable.forget(offset);
         self.update(offset, |job| {

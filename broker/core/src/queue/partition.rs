@@ -630,7 +630,7 @@ impl QueuePartition {
     }
 
     /// Takes back a leased record that must not be sent. Below `log_start`, [`Backlog::truncate`] will count it.
-    /// Otherwise it is erased, or a later record of its key has replaced it: compaction has removed it, or it is a timer.
+    /// Otherwise it is erased or compacted, or it is a timer that a later record of its key has replaced.
     pub(super) fn remove_missing(&mut self, offset: Offset, log_start: Offset, workers: &mut Workers, clock: &Clock) {
         let Some(job) = self.backlog.jobs.get(offset).filter(|job| job.lease().is_some()) else { return };
         if offset < log_start {

@@ -11,8 +11,8 @@ use busbar_proto::{Offset, PartitionId};
 use super::{ErasureRules, Tree, thinning::thin};
 use crate::{admission::unpacker::Unpacker, env::BucketError};
 
-/// The position of a removal, which goes from the newest object to the oldest. It holds offsets, because uploads merge
-/// and replace objects between its steps.
+/// The position of a removal, which goes from the newest object to the oldest. The position is in offsets,
+/// because uploads merge and replace objects between the steps.
 #[derive(Clone)]
 pub(crate) struct Search {
     rules: ErasureRules,

@@ -69,7 +69,7 @@ pub(crate) async fn without_deleted(
         }
         Err(error) => {
             let offset = logged.summary.base_offset;
-            tracing::warn!(%offset, error, "some deleted records stay in the bucket until their whole batch is deleted");
+            tracing::warn!(%offset, error, "some deleted records are kept until their whole batch is deleted");
             store.thinning_failures.fetch_add(1, Relaxed);
             Some(logged)
         }

@@ -377,7 +377,7 @@ impl QueueHandler {
             let now = clock(node).now;
             let has_withheld = withhold_erased(&unsent.grants, &mut delivered) || has_withheld;
             move_to_results(&mut unsent, delivered, now, &mut results);
-            // Jobs may wait behind a cancelled timer or an erased record, so even a request that does not wait tries again.
+            // Jobs may wait behind a cancelled timer or an erased job, so even a request without a wait tries again.
             let until = if has_withheld { read_deadline } else { until };
             if !results.is_empty() || now >= until {
                 break;
@@ -604,7 +604,7 @@ async fn confirm_timers(node: &LocalNode, queue: &LocalQueue, grants: &[Grant], 
     join_all(confirmations).await.contains(&true)
 }
 
-/// Withholds each delivery whose partition has got an erasure since the records were read. Returns whether there is any.
+/// Withholds each delivery whose partition has got an erasure since the records were read. Returns whether any is.
 fn withhold_erased(grants: &[Grant], deliveries: &mut [Delivery]) -> bool {
     let mut has_withheld = false;
     for (grant, delivery) in grants.iter().zip(deliveries) {

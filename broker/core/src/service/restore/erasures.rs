@@ -1,4 +1,4 @@
-//! Continues the source's open erasures in the restored topics, because the source's objects may still have the records.
+//! Continues the source's open erasures in the restored topics, because its objects may still have the records.
 //! A closed erasure has left nothing in the bucket.
 //!
 //! Invariant: no rule reaches beyond the pinned ends, where new records will be.

@@ -289,8 +289,8 @@ impl RestoreHandler {
         Ok(report)
     }
 
-    /// Tries the commands for the topics and erasures, and then plans the settings of `settings_source`, if any. Both run on
-    /// a blocking thread, against the trial's copy of the catalog.
+    /// Tries the commands for the topics and erasures, and then plans the settings of `settings_source`, if any. Both
+    /// run on a blocking thread, against the trial's copy of the catalog.
     async fn rehearse(
         &self,
         context: &RequestContext,
