@@ -4,15 +4,15 @@
 //! afterwards, or the node has restarted and can't tell, the erasure gets another round.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use busbar_machine::catalog::{
-    Catalog, Command, Erasure, ErasureCommand, ErasureStage, NodeReport, REMAINDER_DETAIL_BYTES_MAX, REMAINDERS_MAX,
-    Remainder, RemainderKind,
+    Command, Erasure, ErasureCommand, ErasureStage, NodeReport, REMAINDER_DETAIL_BYTES_MAX, REMAINDERS_MAX, Remainder,
+    RemainderKind,
 };
 use busbar_proto::{GroupId, NodeId, backoff::Backoff};
 use busbar_storage::saved_torn_tails;
@@ -97,15 +97,12 @@ impl Job {
         }
     }
 
-    /// Begins a pass for each replica that is ready. `groups` are assigned to this node, or have a log here.
-    pub(super) fn follow_replicas(&mut self, node: &LocalNode, catalog: &Catalog, groups: &BTreeSet<GroupId>) {
+    /// Begins a pass for each replica that is ready. `groups` has the local groups that may hold the records, each with
+    /// whether the catalog assigns it to this node.
+    pub(super) fn follow_replicas(&mut self, node: &LocalNode, groups: BTreeMap<GroupId, bool>) {
         let mut earlier = std::mem::take(&mut self.passes);
         let mut wait = None;
-        for &group in groups {
-            if !erasures::may_hold(catalog, &self.erasure, group) {
-                continue;
-            }
-
+        for (group, is_assigned) in groups {
             let set = node.replicas.get(group).and_then(LocalReplica::into_set).filter(|it| !it.group().is_stopped());
             let is_known = self.round.copies.get(&group).is_some_and(|(known, repairs)| {
                 let is_same = |set: &Arc<PartitionSet>| known.as_ptr() == Arc::as_ptr(set);
@@ -113,7 +110,6 @@ impl Job {
             });
             self.round.needs_restart |= self.round.has_vouched && !is_known;
 
-            let is_assigned = catalog.placement().set(group).is_some_and(|placed| placed.involves(node.id()));
             let why = match set {
                 _ if !is_assigned => "is not deleted yet",
                 None => "is not running",

@@ -9,12 +9,7 @@
 
 mod job;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{ErasureId, ErasureStage};
 use busbar_proto::{GroupId, LogIndex, TopicId};
@@ -80,22 +75,28 @@ impl RequestedErasures {
     fn follow_catalog(&mut self) {
         let node = &*self.node;
         let mut earlier = std::mem::take(&mut self.jobs);
-        self.jobs = erasures::with_unfinished(node, |catalog, unfinished| {
-            let mut jobs = BTreeMap::new();
+        let jobs = erasures::with_unfinished(node, |catalog, unfinished| {
+            let mut jobs = Vec::new();
             if unfinished.is_empty() {
                 return jobs;
             }
 
-            let logs = node.engine.groups().into_iter().map(|group| GroupId::new(group.0));
-            let groups: BTreeSet<GroupId> =
-                catalog.placement().sets_on(node.id()).map(|set| set.group).chain(logs).collect();
+            let logs = node.engine.groups().into_iter().map(|group| (GroupId::new(group.0), false));
+            let mut local: BTreeMap<GroupId, bool> = logs.collect();
+            local.extend(catalog.placement().sets_on(node.id()).map(|set| (set.group, true)));
             for erasure in unfinished {
-                let mut job = Job::continued(earlier.remove(&erasure.id), erasure, node.id());
-                job.follow_replicas(node, catalog, &groups);
-                jobs.insert(erasure.id, job);
+                let mut groups = local.clone();
+                groups.retain(|group, _| erasures::may_hold(catalog, erasure, *group));
+                jobs.push((Job::continued(earlier.remove(&erasure.id), erasure, node.id()), groups));
             }
             jobs
         });
+
+        // The replicas' states are read only now, so that their locks never nest in the catalog's.
+        for (mut job, groups) in jobs {
+            job.follow_replicas(node, groups);
+            self.jobs.insert(job.erasure.id, job);
+        }
     }
 
     /// The stage of the job that has waited longest, so that no stream of new erasures starves a verification.
