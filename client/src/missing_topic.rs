@@ -222,15 +222,22 @@ fn log_differences(topic: &v1::Topic, options: &TopicOptions) {
 }
 
 async fn log_other_configs(cluster: &Arc<Cluster>, topic: &str, options: &TopicOptions) {
-    if options.configs.is_empty() {
+    let configs = options.all_configs();
+    if configs.is_empty() {
         return;
     }
     match Admin::new(cluster.clone()).topic_configs().describe(topic).await {
         Ok(entries) => {
             for entry in entries.iter().filter(|entry| entry.name != CLEANUP_POLICY) {
-                if let Some(stated) = options.configs.get(&entry.name) {
+                if let Some(stated) = configs.get(&entry.name) {
                     log_if_different(topic, &entry.name, stated, &entry.value);
                 }
+            }
+            // Busbar's own configs are listed only if they are set.
+            if let Some(stated) = configs.get(RETENTION_GROUPS)
+                && entries.iter().all(|entry| entry.name != RETENTION_GROUPS)
+            {
+                log_if_different(topic, RETENTION_GROUPS, stated, "");
             }
         }
         Err(error) => tracing::warn!(topic, %error, "can't compare the topic's configs with the stated ones"),

@@ -103,6 +103,9 @@ error_codes! {
     /// The leader has space, but the replicas that it needs for a quorum have nearly full disks. Free some space on the
     /// nodes that `busbar cluster status` shows as full.
     QuorumDiskFull = "QUORUM_DISK_FULL", DiskFull, ResourceExhausted;
+    /// The partition has reached the size limit of a topic that keeps its records until groups have finished them; the
+    /// broker is healthy. Run those groups, lower the minimum age, or raise the limit.
+    TopicFull = "TOPIC_FULL", DiskFull, ResourceExhausted;
 }
 
 impl ErrorCode {

@@ -6,9 +6,18 @@ use crate::{output::count, units};
 
 /// A one-line summary of replication, durability, key index and retention.
 pub(crate) fn settings_text(settings: &TopicSettings) -> String {
+    let time_text = |ms| units::duration_text(std::time::Duration::from_millis(ms));
+    let size = settings.retention_bytes.map(|bytes| format!("{} a partition", bytes_text(bytes)));
     let mut kept = Vec::new();
-    kept.extend(settings.retention_bytes.map(|bytes| format!("{} a partition", bytes_text(bytes))));
-    kept.extend(settings.retention_ms.map(|ms| units::duration_text(std::time::Duration::from_millis(ms))));
+    if let Some(min_age_ms) = settings.retention_min_age_ms {
+        kept.push(format!("each record until finished by {}", settings.retention_groups.join(" and ")));
+        kept.push(format!("at least {}", time_text(min_age_ms)));
+        kept.extend(settings.retention_ms.map(|ms| format!("at most {}", time_text(ms))));
+        kept.extend(size.map(|size| format!("full at {size}")));
+    } else {
+        kept.extend(size);
+        kept.extend(settings.retention_ms.map(time_text));
+    }
     let kept = match (settings.cleanup, kept.is_empty()) {
         ("delete", true) => "everything".to_owned(),
         ("delete", false) => kept.join(", "),

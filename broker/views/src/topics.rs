@@ -73,7 +73,7 @@ impl From<v1::Topic> for Topic {
             id: topic_id_text(&topic.id),
             name: topic.name,
             partitions: topic.partitions.len(),
-            settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index),
+            settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index, topic.group_retention),
             usage: None,
             owners: Vec::new(),
         }
@@ -86,7 +86,7 @@ impl From<v1::DescribeTopicResponse> for Topic {
             id: topic_id_text(&topic.id),
             name: topic.name,
             partitions: topic.partitions.len(),
-            settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index),
+            settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index, topic.group_retention),
             usage: None,
             owners: Vec::new(),
         }
@@ -98,12 +98,19 @@ pub struct TopicSettings {
     pub replicas: u32,
     /// `fsync` or `replicated`.
     pub durability: &'static str,
-    /// For each partition; null = no limit.
+    /// For each partition; null = no limit. With `retention_groups`, a partition of this size refuses publishes.
     #[schema(required)]
     pub retention_bytes: Option<u64>,
     /// Null = forever.
     #[schema(required)]
     pub retention_ms: Option<u64>,
+    /// Only if the topic keeps each record until these groups have finished it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub retention_groups: Vec<String>,
+    /// Only with `retention_groups`: how long a finished record is kept at least.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_min_age_ms: Option<u64>,
     pub max_batch_bytes: u32,
     /// `delete`, `compact` or `both`.
     pub cleanup: &'static str,
@@ -112,7 +119,7 @@ pub struct TopicSettings {
 }
 
 impl TopicSettings {
-    pub fn new(config: v1::TopicConfig, key_index: bool) -> Self {
+    pub fn new(config: v1::TopicConfig, key_index: bool, by_groups: Option<v1::GroupRetention>) -> Self {
         Self {
             durability: busbar_client::Durability::of(&config).as_str(),
             cleanup: match config.cleanup() {
@@ -123,6 +130,8 @@ impl TopicSettings {
             replicas: config.replicas,
             retention_bytes: some_unless_zero(config.retention_bytes),
             retention_ms: some_unless_zero(config.retention_ms),
+            retention_min_age_ms: by_groups.as_ref().map(|it| it.min_age_ms),
+            retention_groups: by_groups.map(|it| it.groups).unwrap_or_default(),
             max_batch_bytes: config.max_batch_bytes,
             key_index,
         }

@@ -20,6 +20,7 @@
 //! | [`dependency`] | paces the records whose handler says that a dependency is down |
 //! | [`outage`] | which failures use up no delivery during an outage |
 //! | [`dead_letter`], [`journal`] | the formats of a dead letter, and of the journal of its replays |
+//! | [`seal`] | what a dead letter's seal covers |
 //! | [`budget`], [`sliding_window`] | limits retries to a share of the recent first attempts |
 //! | [`faults`] | when injected faults act, and how long they may hold a record |
 //!
@@ -46,6 +47,7 @@ pub mod queue_settings;
 pub mod queue_state;
 pub mod ranges;
 pub mod rewind;
+pub mod seal;
 pub mod shares;
 pub mod skip;
 pub mod sliding_window;

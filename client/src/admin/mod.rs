@@ -104,6 +104,7 @@ impl Admin {
     /// The name is taken or invalid, there are more replicas than nodes, a number is out of range, or a config is
     /// unknown.
     pub async fn create_topic(&self, name: impl Into<String>, options: TopicOptions) -> Result<v1::Topic, ClientError> {
+        group_list(&options.retention_groups)?;
         let request = options.to_request(name.into());
         let created = self.cluster.change("create the topic", &request).await?;
         created
@@ -149,8 +150,10 @@ impl Admin {
         let name = name.into();
         let allow_data_loss = Some(self.allows_data_loss);
 
+        group_list(changes.retention_groups.as_deref().unwrap_or_default())?;
+
         // Only this request refuses a retention for a topic that is only compacted. As a config, it would be ignored.
-        if changes.configs.is_empty() && changes != TopicChanges::default() {
+        if !changes.needs_configs() && changes != TopicChanges::default() {
             let TopicChanges { retention_bytes, retention_ms, max_batch_bytes, .. } = changes;
             let request =
                 v1::AlterTopicRequest { name, retention_bytes, retention_ms, max_batch_bytes, allow_data_loss };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{
     ops,
-    topic_configs::{KEY_INDEX, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS, means_forever},
+    topic_configs::{KEY_INDEX, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS, means_forever},
     v1,
 };
 
@@ -108,6 +108,12 @@ pub struct TopicOptions {
     pub retention_bytes: Retention,
     /// Milliseconds that a record is kept. [`Retention::Forever`] also lifts the default of `retention_bytes`.
     pub retention_ms: Retention,
+    /// Keep each record until these groups or queues have finished it, and then delete it. A group that does not exist
+    /// yet holds everything. The topic takes no default limits. A stated `retention_ms` still deletes unfinished
+    /// records, and a partition of `retention_bytes` refuses publishes with [`TopicFull`](crate::ErrorCode::TopicFull).
+    pub retention_groups: Vec<String>,
+    /// With `retention_groups`, the milliseconds that a finished record is kept at least; `None` = a day.
+    pub retention_min_age_ms: Option<u64>,
     /// Bytes of the largest batch; `None` = the cluster's default, or else 1 MiB.
     pub max_batch_bytes: Option<u32>,
     /// How old records are removed. Default: by retention.
@@ -130,6 +136,8 @@ impl Default for TopicOptions {
             durability: Durability::Fsync,
             retention_bytes: Retention::Unstated,
             retention_ms: Retention::Unstated,
+            retention_groups: Vec::new(),
+            retention_min_age_ms: None,
             max_batch_bytes: None,
             cleanup: Cleanup::Unstated,
             raft_groups: 0,
@@ -161,6 +169,13 @@ impl TopicOptions {
         // A limit by size would delete the records of a topic that is to keep them forever.
         let is_forever = self.configs.get(RETENTION_MS).map_or(by_age == Some(0), |value| means_forever(value));
         (by_age, self.retention_bytes.stated().or(is_forever.then_some(0)))
+    }
+
+    /// The settings without a field in the protocol, by the names of their configs.
+    pub(crate) fn all_configs(&self) -> BTreeMap<String, String> {
+        let groups = Some(self.retention_groups.as_slice()).filter(|groups| !groups.is_empty());
+        let of_groups = group_configs(groups, self.retention_min_age_ms).map(|(name, value)| (name.to_owned(), value));
+        of_groups.chain(self.configs.clone()).collect()
     }
 
     pub(crate) fn to_request(&self, name: String) -> ops::CreateTopicWithDefaultsRequest {
@@ -196,7 +211,7 @@ impl TopicOptions {
         create.raft_groups = self.raft_groups;
         // As a config, because a node that does not know a field would create the topic without the index.
         let key_index = self.key_index.then(|| config_change(KEY_INDEX, Some(true.to_string())));
-        let by_name = self.configs.iter().map(|(name, value)| config_change(name, Some(value.clone())));
+        let by_name = self.all_configs().into_iter().map(|(name, value)| config_change(&name, Some(value)));
         request.configs = key_index.into_iter().chain(by_name).collect();
         request.stated = stated.into_iter().flatten().map(str::to_owned).collect();
         request
@@ -219,6 +234,10 @@ pub struct TopicChanges {
     pub retention_bytes: Option<u64>,
     /// Milliseconds that a record is kept; 0 = forever.
     pub retention_ms: Option<u64>,
+    /// As [`TopicOptions::retention_groups`]; an empty list turns that off. The topic's other limits stay.
+    pub retention_groups: Option<Vec<String>>,
+    /// As [`TopicOptions::retention_min_age_ms`].
+    pub retention_min_age_ms: Option<u64>,
     /// Bytes of the largest batch; 0 = 1 MiB. Running producers adopt it within moments.
     pub max_batch_bytes: Option<u32>,
     /// All other settings, as in [`TopicOptions::configs`]. The value `None` restores a config's default.
@@ -226,6 +245,11 @@ pub struct TopicChanges {
 }
 
 impl TopicChanges {
+    /// Whether a change has no field in the protocol.
+    pub(super) fn needs_configs(&self) -> bool {
+        !self.configs.is_empty() || self.retention_groups.is_some() || self.retention_min_age_ms.is_some()
+    }
+
     /// All changes as configs. The broker applies them in order, so those by name win.
     pub(super) fn to_configs(&self) -> Vec<ops::TopicConfigChange> {
         let fields = [
@@ -237,8 +261,15 @@ impl TopicChanges {
             number.map(|number| config_change(name, (number > 0).then(|| number.to_string())))
         };
         let by_name = self.configs.iter().map(|(name, value)| config_change(name, value.clone()));
-        fields.into_iter().filter_map(of_field).chain(by_name).collect()
+        let of_groups = group_configs(self.retention_groups.as_deref(), self.retention_min_age_ms)
+            .map(|(name, value)| config_change(name, Some(value).filter(|value| !value.is_empty())));
+        fields.into_iter().filter_map(of_field).chain(of_groups).chain(by_name).collect()
     }
+}
+
+fn group_configs(groups: Option<&[String]>, min_age_ms: Option<u64>) -> impl Iterator<Item = (&'static str, String)> {
+    let groups = groups.map(|groups| (RETENTION_GROUPS, groups.join(",")));
+    groups.into_iter().chain(min_age_ms.map(|ms| (RETENTION_MIN_AGE_MS, ms.to_string())))
 }
 
 /// [`Admin::grow_topic`], with the new partitions in `raft_groups` new Raft groups; 0 = the broker chooses.

@@ -86,6 +86,8 @@ rpcs! {
     ops::deliveries_client::DeliveriesClient::new {
         inspect_record(ops::InspectRecordRequest) -> ops::InspectRecordResponse;
         list_scheduled(ops::ListScheduledRequest) -> ops::ListScheduledResponse;
+        seal_record(ops::SealRecordRequest) -> ops::SealRecordResponse;
+        check_seal(ops::CheckSealRequest) -> ops::CheckSealResponse;
     }
     ops::erasures_client::ErasuresClient::new {
         erase(ops::EraseRequest) -> ops::EraseResponse;

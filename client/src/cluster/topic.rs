@@ -23,6 +23,8 @@ pub(crate) struct TopicView {
     pub(crate) key_index: bool,
     /// `None` if records are not removed by age.
     pub(crate) retention: Option<Duration>,
+    /// The topic deletes the records that its groups have finished, so a dead letter needs a seal.
+    pub(crate) follows_groups: bool,
     /// The partition counts before each growth.
     pub(crate) earlier_counts: Vec<u32>,
     /// The version of the settings: how often they were changed.
@@ -84,6 +86,7 @@ impl TopicView {
             enables_timers: false,
             key_index: topic.key_index,
             retention: None,
+            follows_groups: false,
             earlier_counts: Vec::new(),
             changes: 0,
             leaders,
@@ -171,6 +174,7 @@ impl TopicView {
         {
             self.changes = topic.changes;
             self.enables_timers = topic.enables_timers;
+            self.follows_groups = topic.group_retention.is_some();
             if config.max_batch_bytes > 0 {
                 self.batch_bytes_max = config.max_batch_bytes.min(limits::LARGE_BATCH_BYTES_MAX) as usize;
             }

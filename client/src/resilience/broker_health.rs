@@ -250,7 +250,7 @@ pub(crate) fn partition_signal(refusal: &Refusal) -> HealthSignal {
 /// What a refusal says if its error code decides that.
 fn code_signal(refusal: &Refusal) -> Option<HealthSignal> {
     match refusal.error_code()? {
-        ErrorCode::Throttled | ErrorCode::ConcurrentTransactions | ErrorCode::QuorumDiskFull => {
+        ErrorCode::Throttled | ErrorCode::ConcurrentTransactions | ErrorCode::QuorumDiskFull | ErrorCode::TopicFull => {
             Some(HealthSignal::Neutral)
         }
         ErrorCode::FaultInjected => Some(HealthSignal::Failed(Failure::Hard)),
@@ -277,6 +277,7 @@ mod tests {
     fn only_its_own_full_disk_counts_against_a_broker() {
         assert_eq!(broker_signal(&Refusal::new(Reason::DiskFull, "full")), HealthSignal::Failed(Failure::Hard));
         assert_eq!(broker_signal(&ErrorCode::QuorumDiskFull.refusal("full")), HealthSignal::Neutral);
+        assert_eq!(broker_signal(&ErrorCode::TopicFull.refusal("full")), HealthSignal::Neutral);
     }
 
     fn blocked_by(admitted: Result<(), Blocked>) -> Option<BlockReason> {

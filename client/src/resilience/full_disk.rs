@@ -24,7 +24,7 @@ impl FullDisk {
 
     /// Whether `refusal`, which the last of `attempts` has met, ends the retries.
     pub(crate) fn gives_up(self, refusal: &Refusal, attempts: u32) -> bool {
-        let has_no_other_leader = refusal.error_code() == Some(ErrorCode::QuorumDiskFull);
+        let has_no_other_leader = matches!(refusal.error_code(), Some(ErrorCode::QuorumDiskFull | ErrorCode::TopicFull));
         self.reports(refusal) && (has_no_other_leader || attempts >= ATTEMPTS_FOR_TRANSFER)
     }
 }
@@ -37,9 +37,11 @@ mod tests {
     fn a_report_waits_only_for_a_transfer_of_leadership() {
         let own = Refusal::new(Reason::DiskFull, "full");
         let of_quorum = ErrorCode::QuorumDiskFull.refusal("full");
+        let of_topic = ErrorCode::TopicFull.refusal("full");
         let other = Refusal::new(Reason::Overloaded, "busy");
         for (rule, refusal, attempts, want) in [
             (FullDisk::Report, &of_quorum, 1, true),
+            (FullDisk::Report, &of_topic, 1, true),
             (FullDisk::Report, &own, 1, false),
             (FullDisk::Report, &own, ATTEMPTS_FOR_TRANSFER, true),
             (FullDisk::Report, &other, 100, false),

@@ -145,6 +145,13 @@ struct CreateArgs {
     /// cluster's, or unlimited]
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u64>)]
     retention_bytes: Option<u64>,
+    /// Keep each record until these groups have finished it, and then delete it. A stated --retention still deletes
+    /// unfinished records, and a partition of --retention-bytes refuses publishes
+    #[arg(long, value_name = "GROUPS", value_delimiter = ',')]
+    retention_groups: Vec<String>,
+    /// With --retention-groups, how long to keep a finished record at least [default: 1d]
+    #[arg(long, value_name = "TIME", value_parser = retention_ms, requires = "retention_groups")]
+    retention_min_age: Option<u64>,
     /// Largest batch that a producer may send [default: the cluster's, or 1MiB]
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u32>)]
     max_batch_bytes: Option<u32>,
@@ -236,14 +243,26 @@ struct ChangeArgs {
     /// How much to retain per partition, such as 10GiB, plus up to one segment; 0 = unlimited
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u64>)]
     retention_bytes: Option<u64>,
+    /// Keep each record until these groups have finished it, and then delete it; '' turns that off. A --retention still
+    /// deletes unfinished records, and a partition of --retention-bytes refuses publishes
+    #[arg(long, value_name = "GROUPS", value_delimiter = ',', conflicts_with = "partitions")]
+    retention_groups: Option<Vec<String>>,
+    /// With --retention-groups, how long to keep a finished record at least
+    #[arg(long, value_name = "TIME", value_parser = retention_ms, conflicts_with = "partitions")]
+    retention_min_age: Option<u64>,
     /// Largest batch that a producer may send; 0 = 1MiB
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u32>)]
     max_batch_bytes: Option<u32>,
 }
 
 impl ChangeArgs {
-    const IDS: [&str; 6] =
-        ["partitions", "replicas", "retention", "retention_ms", "retention_bytes", "max_batch_bytes"];
+    const IDS: [&str; 8] =
+        ["partitions", "replicas", "retention", "retention_ms", "retention_bytes", "retention_groups", "retention_min_age", "max_batch_bytes"];
+}
+
+/// The groups of `--retention-groups`, where an empty text stands for none.
+fn named_groups(names: &[String]) -> Vec<String> {
+    names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
 }
 
 /// Parses `--retention`. It rounds up, because 0 ms means forever.
@@ -347,6 +366,8 @@ async fn create_one(admin: &Admin, args: &CreateArgs, name: &str) -> anyhow::Res
         durability: args.durability.into(),
         retention_bytes: args.retention_bytes.map_or(Retention::Unstated, Retention::Limit),
         retention_ms: args.retention.or(args.retention_ms).map_or(Retention::Unstated, Retention::Limit),
+        retention_groups: named_groups(&args.retention_groups),
+        retention_min_age_ms: args.retention_min_age,
         max_batch_bytes: args.max_batch_bytes,
         cleanup: if args.store { Cleanup::Compact } else { args.cleanup.into() },
         raft_groups: args.raft_groups.unwrap_or(0),
@@ -360,7 +381,9 @@ async fn create_one(admin: &Admin, args: &CreateArgs, name: &str) -> anyhow::Res
 
     // A caller may be allowed to create the topic but not to describe it. The topic exists, so an error is ignored.
     let storage = storage_of(admin, &created.id).await.unwrap_or_default();
-    Ok(TopicDetails { topic: created.into(), storage })
+    let topic = Topic::from(created);
+    warnings::of_named_groups(admin, &topic).await;
+    Ok(TopicDetails { topic, storage })
 }
 
 fn created_text(TopicDetails { topic, storage }: &TopicDetails) -> String {
@@ -395,7 +418,8 @@ async fn set_one(admin: &Admin, args: &SetArgs, name: &str) -> anyhow::Result<()
     // The check covers all steps, so that a loss in a later one leaves the topic as it is.
     let mut check = CheckTopicChangeRequest::default();
     check.name = name.to_owned();
-    check.retention_bytes = args.changes.retention_bytes;
+    // The groups decide whether a size deletes records, and only the change itself is checked with them.
+    check.retention_bytes = args.changes.retention_bytes.filter(|_| args.changes.retention_groups.is_none());
     check.retention_ms = args.changes.retention.or(args.changes.retention_ms);
     check.partitions = args.changes.partitions;
     check.replicas = args.changes.replicas;
@@ -426,6 +450,8 @@ async fn set_settings(admin: &Admin, args: &SetArgs, name: &str) -> anyhow::Resu
     let mut changes = TopicChanges {
         retention_bytes,
         retention_ms: retention.or(retention_ms),
+        retention_groups: args.changes.retention_groups.as_deref().map(named_groups),
+        retention_min_age_ms: args.changes.retention_min_age,
         max_batch_bytes,
         ..TopicChanges::default()
     };
@@ -440,7 +466,12 @@ async fn set_settings(admin: &Admin, args: &SetArgs, name: &str) -> anyhow::Resu
         changed = changed.context("remote storage is set, but not all other settings");
     }
 
-    Ok(TopicDetails { topic: changed?, storage })
+    let topic = changed?;
+    if args.changes.retention_min_age.is_some() && topic.settings.retention_groups.is_empty() {
+        output::diagnose("warning: --retention-min-age has no effect without --retention-groups");
+    }
+    warnings::of_named_groups(admin, &topic).await;
+    Ok(TopicDetails { topic, storage })
 }
 
 fn changed_text(TopicDetails { topic, storage }: &TopicDetails) -> String {
@@ -503,6 +534,9 @@ async fn set_remote(
     if topic.config.is_some_and(|config| config.cleanup() != v1::Cleanup::Compact) {
         remote.retention_ms = changes.retention_ms.take();
         remote.retention_bytes = changes.retention_bytes.take();
+        // Without its groups, the size would delete records.
+        remote.retention_groups = changes.retention_groups.take();
+        remote.retention_min_age_ms = changes.retention_min_age_ms.take();
     }
 
     admin.alter_topic(name, remote).await?;
@@ -602,7 +636,7 @@ async fn describe_one(client: &Client, name: &str) -> anyhow::Result<Description
         owns: links.owned_by(name),
         id: topic_id_text(&topic.id),
         name: topic.name,
-        settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index),
+        settings: TopicSettings::new(topic.config.unwrap_or_default(), topic.key_index, topic.group_retention),
         storage: (&remote).into(),
         partitions,
     })

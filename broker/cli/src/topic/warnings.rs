@@ -4,7 +4,8 @@ use busbar_broker::service::topic_configs::keys::{
     CLEANUP_POLICY, DELETE_RETENTION_MS, KEEP_LAST_RECORD, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS,
 };
 use busbar_client::Admin;
-use busbar_proto::{ops::TopicConfigEntry, v1};
+use busbar_proto::{Reason, ops::TopicConfigEntry, v1};
+use busbar_views::topics::Topic;
 
 use crate::output;
 
@@ -41,6 +42,22 @@ pub(super) async fn after_creation(admin: &Admin, topic: &v1::Topic, stated: &[S
         && let Ok(configs) = admin.topic_configs().describe(topic.name.as_str()).await
     {
         after_change(&configs, stated);
+    }
+}
+
+/// Warns if a topic that names groups can still lose unfinished records, or may keep all because of a misspelled name.
+pub(super) async fn of_named_groups(admin: &Admin, Topic { name, settings, .. }: &Topic) {
+    if !settings.retention_groups.is_empty() && settings.retention_ms.is_some() {
+        output::diagnose(format_args!(
+            "warning: the age limit of {name} also deletes unfinished records; `busbar topic set {name} --retention 0` \
+             lifts it"
+        ));
+    }
+    for group in &settings.retention_groups {
+        let described = admin.describe_group(group.as_str()).await;
+        if described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup)) {
+            output::diagnose(format_args!("note: group {group} does not exist yet, so {name} keeps all records for it"));
+        }
     }
 }
 

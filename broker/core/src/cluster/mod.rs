@@ -11,6 +11,7 @@
 //! | `known_bounds` | the bounds of any partition, from the local replica or the leader's report |
 //! | `unfinished`, `surveyed`, `due_times` | the records of a partition that a group has not finished, and which of them are lag |
 //! | `losses` | the unfinished records that a trim or retention has taken from a group |
+//! | `finished` | how far a group has finished a partition, from its coordinator |
 //! | `in_sync` | which followers have caught up with this node |
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
@@ -37,6 +38,7 @@
 mod catalog;
 mod catalog_trust;
 pub mod due_times;
+pub(crate) mod finished;
 pub mod erasures;
 pub mod floor;
 pub mod flush;

@@ -7,10 +7,10 @@
 //! | any other | every group that was idle for that long |
 //!
 //! A group that returns after its deletion repeats or skips records, so the deletion of offsets that matter is logged
-//! as a warning, and counted.
+//! as a warning, and counted. A group that a topic's retention names is never deleted.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -59,7 +59,7 @@ pub(super) async fn run(node: &Arc<LocalNode>, shard: &Shard) {
 async fn expire(node: &Arc<LocalNode>, shard: &Shard, retention_ms: u64) -> Result<(), Refusal> {
     let before_ms = node.clock.older_than(retention_ms, Downtime::Ignored);
     let idle: Vec<GroupName> = shard.read().names_idle_before(before_ms).cloned().collect();
-    let names = postpone_for_replays(node, shard, idle).await?;
+    let names = postpone_for_needed(node, shard, idle).await?;
     if names.is_empty() {
         return Ok(());
     }
@@ -91,6 +91,7 @@ async fn expire(node: &Arc<LocalNode>, shard: &Shard, retention_ms: u64) -> Resu
 async fn delete_empty(node: &Arc<LocalNode>, shard: &Shard) -> Result<(), Refusal> {
     let before_ms = node.clock.older_than(WEEK_MS, Downtime::Ignored);
     let names: Vec<GroupName> = shard.read().empty_before(before_ms).cloned().collect();
+    let names = postpone_for_needed(node, shard, names).await?;
     let commands = names.iter().map(|name| expiry(name, before_ms, true)).collect();
     let (deleted, result) = delete(node, shard, names, commands).await;
     if !deleted.is_empty() {
@@ -103,7 +104,7 @@ async fn delete_empty(node: &Arc<LocalNode>, shard: &Shard) -> Result<(), Refusa
 async fn evict_surplus(node: &Arc<LocalNode>, shard: &Shard) -> Result<(), Refusal> {
     let before_ms = node.clock.older_than(WEEK_MS, Downtime::Ignored);
     let surplus = shard.read().surplus_before(before_ms);
-    let names = postpone_for_replays(node, shard, surplus).await?;
+    let names = postpone_for_needed(node, shard, surplus).await?;
 
     let commands = names.iter().map(|name| expiry(name, before_ms, false)).collect();
     let (deleted, result) = delete(node, shard, names, commands).await;
@@ -124,19 +125,29 @@ fn expiry(name: &GroupName, before_ms: i64, only_if_empty: bool) -> Command {
     Command::Edit(Box::new(Edit::Expire { group: name.clone(), before_ms, only_if_empty }))
 }
 
-/// Postpones the expiry of the groups for which replays wait, because those would be deleted with the group. Returns
-/// the other groups.
-async fn postpone_for_replays(
+/// Postpones the expiry of the groups for which replays wait, because those would be deleted with the group, and of
+/// those that a topic's retention names, also from the trash. Returns the other groups.
+async fn postpone_for_needed(
     node: &LocalNode,
     shard: &Shard,
     names: Vec<GroupName>,
 ) -> Result<Vec<GroupName>, Refusal> {
-    let (kept, others): (Vec<_>, Vec<_>) =
-        names.into_iter().partition(|name| replay_topics::may_have_waiting(node, shard, name));
+    if names.is_empty() {
+        return Ok(names);
+    }
+
+    let named: BTreeSet<String> = node.catalog.read(|catalog| {
+        catalog.topics().iter_stored().flat_map(|topic| topic.retention_groups()).map(str::to_owned).collect()
+    });
+    let is_needed =
+        |name: &GroupName| named.contains(name.as_str()) || replay_topics::may_have_waiting(node, shard, name);
+    let (kept, others): (Vec<_>, Vec<_>) = names.into_iter().partition(is_needed);
     for group in kept {
         let edit = Edit::PostponeExpiry { group: group.clone(), now_ms: node.clock.unix_ms() };
         shard.propose(&Command::Edit(Box::new(edit))).await.map(drop)?;
-        tracing::warn!(%group, "an idle group does not expire while replays wait for it: run it, or delete it");
+        if !named.contains(group.as_str()) {
+            tracing::warn!(%group, "an idle group does not expire while replays wait for it: run it, or delete it");
+        }
     }
     Ok(others)
 }

@@ -103,6 +103,7 @@ impl OpenEntry {
             keyed,
             verified,
             quota,
+            full,
             respond,
             permits,
         } = publish;
@@ -127,10 +128,10 @@ impl OpenEntry {
             }
         }
 
-        // A retry passes a full quota, because a refusal would tell the producer that the batch is not stored.
-        if let Some(quota) = &quota
+        // A retry passes a full quota or topic, because a refusal would tell the producer that the batch is not stored.
+        if (full.is_some() || quota.is_some())
             && !sequencer.is_retry(&header)
-            && let Err(refusal) = quota.check()
+            && let Some(refusal) = full.map(|refusal| *refusal).or_else(|| quota.as_ref()?.check().err())
         {
             return respond(Err(refusal));
         }

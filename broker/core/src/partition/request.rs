@@ -90,6 +90,8 @@ pub struct Publish {
     pub verified: Option<Verified>,
     /// The storage quota that the batch counts towards.
     pub quota: Option<Charge>,
+    /// Set if the partition has reached its size limit.
+    pub(crate) full: Option<Box<Refusal>>,
     /// Called once with the outcome.
     pub respond: Respond,
     /// The bytes taken from the group's and the node's budget, released on drop.

@@ -476,6 +476,7 @@ impl PartitionSet {
 
         self.wait_for_key_index().await;
         self.wait_for_quota().await;
+        let full = super::size_limit::admit(self, slot, batch.len(), &*self.clock).await;
 
         let mut quota = self.quota.read().clone();
         if let Some(quota) = quota.as_mut().filter(|it| compacts && !it.may_use_reserve && it.account.is_full()) {
@@ -516,6 +517,7 @@ impl PartitionSet {
             keyed,
             verified,
             quota,
+            full,
             respond,
             permits,
         };

@@ -171,11 +171,11 @@ impl DescribeHandler {
         awaits_leaders: bool,
     ) -> Result<v1::DescribeTopicResponse, Refusal> {
         self.authorizer.require(context, Access::DescribeTopic(name)).await?;
-        let found = self
-            .node
-            .catalog
-            .read(|catalog| catalog.topics().by_name(name).map(|topic| (topic.id, catalog.config_of(topic))));
-        let (id, config) = found.ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
+        let found = self.node.catalog.read(|catalog| {
+            let topic = catalog.topics().by_name(name)?;
+            Some((topic.id, catalog.config_of(topic), views::group_retention(topic)))
+        });
+        let (id, config, group_retention) = found.ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
 
         let deadline = self.node.clock.now() + ELECTION_WAIT;
         let partitions = loop {
@@ -195,6 +195,7 @@ impl DescribeHandler {
             config: Some(views::topic_config(&config)),
             partitions,
             key_index: config.key_index,
+            group_retention,
         })
     }
 

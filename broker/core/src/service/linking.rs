@@ -180,7 +180,7 @@ async fn lift_default_retention(node: &LocalNode, topic: &Topic, tie: Tie) -> Re
         let mut links = catalog.topics().ownership().links_of(topic.id).iter();
         links.any(|link| link.role.is_part_of_owner() && (link.tie >= Tie::Approved || !may_alter))
     });
-    let has_retention = config.retention_ms.is_some() || config.retention_bytes.is_some();
+    let has_retention = config.retention_ms.is_some() || config.retention_bytes.is_some() || config.follows_groups();
     if was_chosen || !has_retention {
         return Ok(());
     }

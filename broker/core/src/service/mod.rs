@@ -36,6 +36,7 @@
 //! | `relations` | a topic's owners and ancestors |
 //! | `linking`, `pattern_exclusion` | links a chosen topic to its owners, which keeps it out of patterns |
 //! | `derived_topics` | creates dead-letter topics and replay topics |
+//! | [`seals`] | proves that a topic had the original of a dead letter |
 //! | `upload` | brings the bucket up to date on request |
 //! | `append_times` | the append time of a duplicate batch |
 //! | `entity_configs` | Kafka's client quotas, and its configs of groups and brokers |
@@ -82,6 +83,7 @@ mod rename;
 mod replica_states;
 mod restore;
 pub mod safe_stop;
+pub mod seals;
 pub mod settings;
 mod settled;
 pub mod topic_configs;

@@ -11,7 +11,7 @@ use busbar_machine::{
 };
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
-    FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse,
+    FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, GetStopStateResponse, JoinRequest, JoinResponse,
     Leaders as LeaderReport, PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest,
     ProbeManifestResponse, RecordTime, RecordTimes, SurveyQuestion, SurveyRecordsRequest, SurveyRecordsResponse,
 };
@@ -32,7 +32,7 @@ use super::{
     queues, replica_states, trash, validate,
 };
 use crate::{
-    cluster::{LocalNode, flush, read_barrier, usage},
+    cluster::{LocalNode, finished, flush, read_barrier, usage},
     controller::{
         cluster::quotas, remote::shared_bucket, replicas::stale_replica, retention::tombstones, transactions,
     },
@@ -217,6 +217,14 @@ impl PeerHooks for PeerHandler {
     fn describe_group(&self, group: String) -> BoxFuture<'static, Result<v1::DescribeGroupResponse, Refusal>> {
         let cell = self.local.clone();
         Box::pin(async move { LedGroups::new(serving(&cell)?).describe(&validate::group_name(&group)?).await })
+    }
+
+    fn find_finished(&self, request: FindFinishedRequest) -> BoxFuture<'static, Result<FinishedOffsets, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move {
+            let node = serving(&cell)?;
+            finished::respond(&node, topic_id(&request.topic_id)?, &request).await
+        })
     }
 
     fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>> {

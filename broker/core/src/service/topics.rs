@@ -20,6 +20,7 @@ use super::{
     context::{ClientProtocol, RequestContext},
     derived_topics,
     loss::{self, Consent, LossGuard, TopicChange},
+    seals,
     topic_configs::defaults::TopicDefaults,
     trash::{self, Disposal},
     views,
@@ -93,7 +94,7 @@ impl TopicHandler {
         }
 
         let id = TopicId::from_bytes(rand::random());
-        let wanted = NewTopic { config: with_last_record(context, wanted.config), ..wanted };
+        let wanted = NewTopic { config: seals::with_key(with_last_record(context, wanted.config)), ..wanted };
         let choice = self.choose_groups(&wanted);
         let NewTopic { partitions, config, properties, assignments, .. } = wanted;
         let config = self.node.catalog.read(|catalog| {
@@ -500,11 +501,10 @@ impl TopicHandler {
                 config = with_last_record(context, config);
             }
             self.node.catalog.read(|catalog| catalog.check_reconfiguration(&topic, &config, &properties))?;
+            let changed = Topic { config: seals::with_key(config), properties, ..topic.clone() };
             if consent == Consent::Withheld {
-                loss::refuse(&format!("topic {name}"), &self.guard.of_settings(context, &topic, &config).await)?;
+                loss::refuse(&format!("topic {name}"), &self.guard.of_settings(context, &topic, &changed).await)?;
             }
-
-            let changed = Topic { config, properties, ..topic.clone() };
             if is_dry_run {
                 return Ok(changed);
             }

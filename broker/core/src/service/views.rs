@@ -42,7 +42,13 @@ pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::
         earlier_partition_counts: topic.earlier_counts.clone(),
         key_index: topic.config.key_index,
         enables_timers: enables_timers(topic),
+        group_retention: group_retention(topic),
     }
+}
+
+pub(crate) fn group_retention(topic: &Topic) -> Option<v1::GroupRetention> {
+    let min_age_ms = topic.config.retention_min_age_ms?;
+    Some(v1::GroupRetention { groups: topic.retention_groups().map(str::to_owned).collect(), min_age_ms })
 }
 
 /// Whether the topic has the config [`TIMERS`].
@@ -64,6 +70,8 @@ pub(crate) fn is_current(local: &LocalNode, catalog: &Catalog, topic: &Topic, vi
         earlier_partition_counts,
         key_index: _,
         enables_timers: has_config,
+        // `changes` covers it.
+        group_retention: _,
     } = view;
     let is_same_topic = id[..] == topic.id.as_bytes()[..]
         && partitions.len() == topic.partitions.len()

@@ -113,6 +113,11 @@ struct NewTopic {
     /// Null or 0 = forever, without a default for `retention_bytes`. Absent = the cluster's default, or else forever.
     #[serde(default, deserialize_with = "null_as_zero")]
     retention_ms: Option<u64>,
+    /// Keep each record until these groups have finished it, and then delete it. The topic takes no default limits. A
+    /// stated `retention_ms` still deletes unfinished records, and a partition of `retention_bytes` refuses publishes.
+    retention_groups: Option<Vec<String>>,
+    /// With `retention_groups`, how long a finished record is kept at least. Absent = a day.
+    retention_min_age_ms: Option<u64>,
     /// From 1 KiB; null or 0 = 1 MiB. Absent = the cluster's default, or else 1 MiB.
     #[serde(default, deserialize_with = "null_as_zero")]
     #[schema(maximum = 67_108_864)]
@@ -157,6 +162,11 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
         return Err(Problem::invalid("store sets cleanup and key_index, so leave these out"));
     }
 
+    let retention_groups = new.retention_groups.unwrap_or_default();
+    if new.retention_min_age_ms.is_some() && retention_groups.is_empty() {
+        return Err(Problem::invalid("retention_min_age_ms needs retention_groups"));
+    }
+
     let options = TopicOptions {
         partitions,
         replicas: new.replicas.map_or(Ok(0), |replicas| within("replicas", replicas, 1, REPLICAS_MAX))?,
@@ -172,6 +182,8 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
         },
         retention_bytes: new.retention_bytes.map_or(Retention::Unstated, Retention::Limit),
         retention_ms: new.retention_ms.map_or(Retention::Unstated, Retention::Limit),
+        retention_groups,
+        retention_min_age_ms: new.retention_min_age_ms,
         max_batch_bytes: new.max_batch_bytes,
         raft_groups: new.raft_groups.map_or(Ok(0), |groups| within("raft_groups", groups, 1, partitions))?,
         key_index: new.key_index.unwrap_or(is_store),
@@ -216,6 +228,10 @@ struct TopicChange {
     /// Null or 0 = forever. A shorter time permanently removes the older records.
     #[serde(default, deserialize_with = "null_is_zero")]
     retention_ms: Option<u64>,
+    /// Keep each record until these groups have finished it, and then delete it. An empty list turns that off.
+    retention_groups: Option<Vec<String>>,
+    /// With `retention_groups`, how long a finished record is kept at least.
+    retention_min_age_ms: Option<u64>,
     /// From 1 KiB; 0 = 1 MiB.
     #[schema(maximum = 67_108_864)]
     max_batch_bytes: Option<u32>,
@@ -237,9 +253,20 @@ async fn change_topic(
     Path(TopicPath { topic }): Path<TopicPath>,
     Json(change): Json<TopicChange>,
 ) -> Result<Json<Topic>, Problem> {
-    let TopicChange { partitions, retention_bytes, retention_ms, max_batch_bytes, allow_data_loss } = change;
+    let TopicChange { partitions, retention_bytes, retention_ms, max_batch_bytes, allow_data_loss, .. } = change;
     let admin = caller.client().admin().allow_data_loss(allow_data_loss == Some(true));
-    let changes = TopicChanges { retention_bytes, retention_ms, max_batch_bytes, ..TopicChanges::default() };
+    let changes = TopicChanges {
+        retention_bytes,
+        retention_ms,
+        retention_groups: change.retention_groups,
+        retention_min_age_ms: change.retention_min_age_ms,
+        max_batch_bytes,
+        ..TopicChanges::default()
+    };
+    // The check below does not cover these, so a refusal could come after the growth, which can't be undone.
+    if partitions.is_some() && (changes.retention_groups.is_some() || changes.retention_min_age_ms.is_some()) {
+        return Err(Problem::invalid("change partitions in one request, and the retention's groups in another"));
+    }
     if let Some(bytes) = max_batch_bytes.filter(|bytes| *bytes > 0) {
         // The brokers would refuse this size only after the partitions were added, which can't be undone.
         within("max_batch_bytes", bytes, 1 << 10, LARGE_BATCH_BYTES_MAX)?;

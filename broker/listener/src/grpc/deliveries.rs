@@ -17,8 +17,8 @@ use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, Offset, PartitionId,
     ops::{
-        InspectRecordRequest, InspectRecordResponse, ListScheduledRequest, ListScheduledResponse,
-        PollInspectionsRequest, PollInspectionsResponse,
+        CheckSealRequest, CheckSealResponse, InspectRecordRequest, InspectRecordResponse, ListScheduledRequest, ListScheduledResponse,
+        PollInspectionsRequest, PollInspectionsResponse, SealRecordRequest, SealRecordResponse,
         deliveries_server::{Deliveries, DeliveriesServer},
     },
 };
@@ -61,6 +61,24 @@ impl Deliveries for DeliveriesService {
         let topic = if topic.is_empty() { None } else { Some(validate::topic_name(&topic)?) };
         let request = ListScheduled { group: validate::group_name(&group)?, topic, limit: limit as usize, after };
         Ok(Response::new(self.broker.scheduled.list(&context, &request).await?))
+    }
+
+    async fn seal_record(&self, request: Request<SealRecordRequest>) -> Result<Response<SealRecordResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let topic = convert::topic_id(&request.topic_id)?;
+        let partition = PartitionId::new(request.partition);
+        let seal = self.broker.seals.seal(&context, topic, partition, Offset::new(request.offset)).await?;
+        let mut response = SealRecordResponse::default();
+        response.seal = seal.unwrap_or_default();
+        Ok(Response::new(response))
+    }
+
+    async fn check_seal(&self, request: Request<CheckSealRequest>) -> Result<Response<CheckSealResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let topic = convert::topic_id(&request.topic_id)?;
+        let mut response = CheckSealResponse::default();
+        response.is_valid = self.broker.seals.check(&context, topic, &request.digest, &request.seal).await?;
+        Ok(Response::new(response))
     }
 
     async fn poll_inspections(

@@ -307,6 +307,12 @@ impl Command {
             // Its gate is the list of nodes: see `Nodes::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,
             Self::CreateTopic { config, .. } | Self::ReconfigureTopic(super::Reconfiguration { config, .. })
+                if config.follows_groups() || config.seal_key.is_some() =>
+            {
+                FeatureLevel::V15
+            }
+            Self::Restore(super::RestoreCommand::Start(topic)) if topic.config.seal_key.is_some() => FeatureLevel::V15,
+            Self::CreateTopic { config, .. } | Self::ReconfigureTopic(super::Reconfiguration { config, .. })
                 if config.key_index || config.remote.backup != super::Backup::Unstated =>
             {
                 FeatureLevel::V14

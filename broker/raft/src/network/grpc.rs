@@ -7,7 +7,7 @@ use busbar_peer::{
     CallQueueRequest, CallQueueResponse, Checkpoint, CheckpointChunk, DescribeReplicasCall, DescribeSeedRequest,
     DescribeSeedResponse, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse,
     DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
-    FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse,
+    FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse,
     GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, PrepareErasureRequest,
     PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest, ReadIndexResponse,
     ReadRecordTimesRequest, RecordTimes, ResetGroupCall, SurveyRecordsRequest, SurveyRecordsResponse, TransactRequest,
@@ -211,6 +211,11 @@ impl<H: PeerHooks> Peer for PeerService<H> {
     async fn list_groups(&self, request: Request<ListGroupsCall>) -> Result<Response<v1::ListGroupsResponse>, Status> {
         self.check(request.get_ref().hello.as_ref())?;
         Ok(Response::new(self.hooks.list_groups()?))
+    }
+
+    async fn find_finished(&self, request: Request<FindFinishedRequest>) -> Result<Response<FinishedOffsets>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.find_finished(request.into_inner()).await?))
     }
 
     async fn describe_group(&self, request: Request<GroupCall>) -> Result<Response<v1::DescribeGroupResponse>, Status> {

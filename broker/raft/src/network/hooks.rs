@@ -6,7 +6,7 @@ use busbar_machine::{
 };
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
-    FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
+    FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
     PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, RecordTime,
     RecordTimes, SurveyRecordsRequest, SurveyRecordsResponse,
 };
@@ -67,6 +67,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.
     fn describe_group(&self, group: String) -> BoxFuture<'static, Result<v1::DescribeGroupResponse, Refusal>>;
+    /// Says how far a group whose shard this node leads has finished some partitions.
+    fn find_finished(&self, request: FindFinishedRequest) -> BoxFuture<'static, Result<FinishedOffsets, Refusal>>;
     /// Sets the offsets of a consumer group whose shard this node leads.
     fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>>;
     /// Serves a call about transactions as the leader of their shard or of participants.

@@ -19,7 +19,7 @@ use busbar_macros::boxed;
 use busbar_peer::{
     CallQueueRequest, Checkpoint, DescribeReplicasCall, DescribeSeedRequest, DescribeSeedResponse,
     DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse, DropFormerRequest,
-    FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest,
+    FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, ForwardCommandRequest, GetStopStateRequest,
     GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
     PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest,
     ReadRecordTimesRequest, RecordTime, RecordTimes, ResetGroupCall, SurveyRecordsRequest, SurveyRecordsResponse,
@@ -447,6 +447,13 @@ impl RpcClient {
     pub async fn describe_group(&self, callee: &Callee, group: String) -> Result<DescribeGroupResponse, Refusal> {
         let mut client = self.peer(Purpose::Groups, &callee.peer_address)?;
         callee.call(client.describe_group(GroupCall { hello: self.hello_to(callee), group })).await
+    }
+
+    /// Asks how far a group whose shard `callee` leads has finished some partitions.
+    #[boxed]
+    pub async fn find_finished(&self, callee: &Callee, request: FindFinishedRequest) -> Result<FinishedOffsets, Refusal> {
+        let mut client = self.peer(Purpose::Groups, &callee.peer_address)?;
+        callee.call(client.find_finished(FindFinishedRequest { hello: self.hello_to(callee), ..request })).await
     }
 
     /// Sets the offsets of a consumer group whose shard `callee` leads.

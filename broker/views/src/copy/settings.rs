@@ -11,7 +11,7 @@ use busbar_proto::{
     limits::{BATCH_BYTES_DEFAULT, LARGE_BATCH_BYTES_MAX},
     topic_configs::{
         BACKUP, HISTORY_TRUNCATED, IGNORED_CONFIGS, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
-        MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, TIMERS, UPLOAD_WITHIN_MS,
+        MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_GROUPS, TIMERS, UPLOAD_WITHIN_MS,
     },
 };
 
@@ -39,6 +39,12 @@ impl Settings {
         source: &v1::DescribeTopicResponse,
         adds_key_index: bool,
     ) -> anyhow::Result<Self> {
+        anyhow::ensure!(
+            !adds_key_index || source.group_retention.is_none(),
+            "topic {0} deletes the records that its groups have finished, which a key index does not allow: first run \
+             `busbar topic set {0} --retention-groups ''`",
+            source.name
+        );
         let config = source.config.unwrap_or_default();
         let mut entries = admin.topic_configs().describe(source.name.as_str()).await?;
         entries.retain(|entry| {
@@ -132,13 +138,15 @@ impl Settings {
             let is_set = entries.iter().any(|entry| entry.name == TIMERS);
             changes.extend(is_set.then(|| (TIMERS.to_owned(), None)));
         }
+        // With named groups, a size limit deletes nothing.
+        let deletes_by_size = self.deferred.get(RETENTION_GROUPS).is_none_or(String::is_empty);
         changes.extend(self.deferred.into_iter().map(|(name, value)| (name, Some(value))));
 
         // Copies are larger than their originals, and a source may be a segment above its limit. The margin is for the
         // log's own framing.
         let needed = partition_bytes + partition_bytes / 100;
         let limit = self.config.retention_bytes;
-        let is_raised = limit > 0 && limit < needed;
+        let is_raised = deletes_by_size && limit > 0 && limit < needed;
         if is_raised {
             changes.insert(RETENTION_BYTES.to_owned(), Some(needed.to_string()));
         }
@@ -194,7 +202,7 @@ pub(super) fn is_compacted(config: &v1::TopicConfig) -> bool {
 
 pub(super) fn is_open(target: &v1::DescribeTopicResponse) -> bool {
     target.config.is_some_and(|config| {
-        let has_retention = config.retention_bytes > 0 || config.retention_ms > 0;
+        let has_retention = config.retention_bytes > 0 || config.retention_ms > 0 || target.group_retention.is_some();
         config.max_batch_bytes == LARGE_BATCH_BYTES_MAX && !is_compacted(&config) && !has_retention
     })
 }

@@ -14,9 +14,10 @@ use std::{
 
 use busbar_delivery::{
     dead_letter::{add_key, too_large},
+    seal::SEAL_HEADER,
     window::DlqEntry,
 };
-use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff, policy::PolicyRef};
+use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff, ops::SealRecordRequest, policy::PolicyRef};
 use futures::{FutureExt as _, StreamExt, stream::FuturesUnordered};
 
 use crate::{
@@ -29,6 +30,7 @@ use crate::{
         partition::{AssignedPartition, reader::BufferedRecord, solo},
         reports::failures::LetterError,
     },
+    keys::Leader,
     record::Record,
 };
 
@@ -96,6 +98,7 @@ impl DlqTask {
         let Letter { mut record, policy, reason } = letter;
 
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+        let mut has_asked_for_seal = false;
         while self.is_wanted(owned, offset) {
             let Some(producer) = self.member.dlq.producer(owned.source()) else {
                 if self.member.dlq.keeps() {
@@ -111,6 +114,19 @@ impl DlqTask {
                 Ok(record) => record,
                 Err(error) => return self.wait_for_operator(owned, offset, error.clone(), || false).await,
             };
+
+            if !has_asked_for_seal {
+                // Boxed, so that this step does not enlarge every dead letter in flight.
+                match Box::pin(self.add_seal(owned, offset, record)).await {
+                    Ok(()) => has_asked_for_seal = true,
+                    Err(ClientError::Refused(refusal)) if refusal.denies_access() => {
+                        return self.denied(owned, offset, refusal).await;
+                    }
+                    Err(error) => self.back_off(owned, offset, error.to_string(), &mut backoff).await,
+                }
+                // The record may have been removed meanwhile.
+                continue;
+            }
 
             let batch_bytes = producer.batch_bytes_max();
             let error = match producer.send(record.clone()).await {
@@ -149,6 +165,22 @@ impl DlqTask {
 
             self.back_off(owned, offset, error, &mut backoff).await;
         }
+    }
+
+    /// Adds the proof that a replay needs once retention has deleted the finished original, if the topic does that.
+    async fn add_seal(&self, owned: &AssignedPartition, offset: Offset, letter: &mut Record) -> Result<(), ClientError> {
+        let Some(topic) = owned.topic_if_sealed() else { return Ok(()) };
+        let leader = Leader::new(self.member.cluster.clone(), topic.clone(), owned.claim.partition);
+        let mut request = SealRecordRequest::default();
+        request.topic_id = leader.topic_id();
+        request.partition = owned.claim.partition.get();
+        request.offset = offset.get();
+
+        let seal = leader.send(&request).await.inspect_err(|_| topic.request_refresh())?.seal;
+        if !seal.is_empty() {
+            letter.headers.push((SEAL_HEADER.to_owned(), seal.into()));
+        }
+        Ok(())
     }
 
     /// Returns once `has_changed` holds, or the record has stopped waiting for its dead letter.

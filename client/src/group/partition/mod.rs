@@ -277,6 +277,14 @@ impl AssignedPartition {
         if self.origin.is_some() { self.twin_in_origin().map(|twin| twin.claim.topic) } else { Some(self.claim.topic) }
     }
 
+    /// The topic that this partition is read from, if the dead letters of [`Self::source`] need a seal.
+    pub(super) fn topic_if_sealed(&self) -> Option<Arc<TopicWatch>> {
+        let topic_of = |owned: &Self| owned.inner.lock().reader.as_ref().map(|reader| reader.core.topic.clone());
+        let source = if self.origin.is_some() { topic_of(&*self.twin_in_origin()?) } else { topic_of(self) };
+        let needs_seal = source?.view().follows_groups;
+        topic_of(self).filter(|_| needs_seal)
+    }
+
     /// The fencing token for the application. A replay is shown in its twin's partition, so it has that claim.
     pub(super) fn shown_claim(&self) -> u64 {
         self.twin_in_origin().map_or(self.claim.number, |twin| twin.claim.number)

@@ -3,12 +3,12 @@
 
 use busbar_delivery::{
     dead_letter::stored_name,
+    seal::is_kept,
     times::{self, DELIVER_AT, EXPIRES_AT, Times},
 };
 use twox_hash::XxHash3_128;
 
 use super::{
-    originals::is_kept,
     record::{DeadLetterRecord, Origin},
 };
 use crate::patterns::resumable::partition_among;

@@ -3,21 +3,23 @@
 //! Every group member that may read a topic can write to its dead-letter topic, and a replay publishes with the rights
 //! of its caller. So in a cluster that enforces ACLs, a dead letter returns to the topic in its headers only if
 //! that topic has the same record at that offset. The dead letter of a corrected replay is compared with that replay,
-//! which only a principal that may publish to the topic can have written.
+//! which only a principal that may publish to the topic can have written. Once the original is deleted, the broker's
+//! [seal](busbar_delivery::seal) stands in for it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_delivery::{
     dead_letter::{ORIGINAL_HEADER, original_position},
+    seal::{Sealed, is_kept},
     times::{DELIVER_AT, EXPIRES_AT},
 };
-use busbar_proto::{ErrorCode, Reason, derived::ReplayTopic};
+use busbar_proto::{ErrorCode, Reason, derived::ReplayTopic, ops::CheckSealRequest};
 use bytes::Bytes;
 
 use super::{
     error::DeadLetterError,
     reader::Scan,
-    record::{DeadLetterRecord, HEADER_PREFIX},
+    record::DeadLetterRecord,
     replayed::{ReplayId, index_replays, replay_id},
 };
 use crate::{
@@ -33,14 +35,12 @@ const CURSORS_MAX: usize = 8;
 const TOPICS_MAX: usize = 1024;
 /// Up to this many records are skipped by reading on, instead of opening the partition again.
 const SKIPPED_MAX: u64 = 4096;
-/// Headers that publishing a dead letter changes.
-const CHANGED_HEADERS: [&str; 5] = [DELIVER_AT, EXPIRES_AT, "traceparent", "tracestate", "baggage"];
 
 /// The result for one dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Original {
     Same,
-    /// The original record differs, was removed, or may not be read.
+    /// The original record differs, was removed, or may not be read, and the dead letter has no valid seal.
     Unverified,
     TopicGone,
 }
@@ -72,10 +72,41 @@ impl Originals {
         if original != Original::Unverified {
             return Ok(original);
         }
+        if self.has_valid_seal(letter).await? {
+            return Ok(Original::Same);
+        }
 
         let Some((topic, offset)) = self.find_replay(letter).await? else { return Ok(original) };
         let is_same = self.compare_at(letter, &topic, offset).await? == Original::Same;
         Ok(if is_same { Original::Same } else { original })
+    }
+
+    /// Whether a broker has seen the dead letter's record at the position that the letter names.
+    async fn has_valid_seal(&mut self, letter: &DeadLetterRecord) -> Result<bool, ClientError> {
+        let metadata = letter.metadata();
+        let origin = letter.origin();
+        let Some((topic, current)) = metadata.topic_id.zip(origin.id()) else { return Ok(false) };
+        // A restored topic has its source's key, but not the records that the source has got since.
+        let is_plausible = metadata.offset < origin.shared_end() && !has_times(letter);
+        let Some(seal) = letter.seal().filter(|_| is_plausible) else { return Ok(false) };
+
+        let sealed = Sealed {
+            topic,
+            partition: metadata.partition,
+            offset: metadata.offset,
+            key: letter.original_key().map(|key| &key[..]),
+            value: (!letter.is_null()).then(|| &letter.value()[..]),
+        };
+        let digest = sealed.digest(letter.headers().map(|(name, value)| (name, &value[..])));
+        let mut request = CheckSealRequest::default();
+        request.topic_id = Bytes::copy_from_slice(current.as_bytes());
+        request.digest = Bytes::copy_from_slice(&digest);
+        request.seal = seal;
+        match self.cluster.ask("check a dead letter's seal", &request).await {
+            Ok(checked) => Ok(checked.is_valid),
+            Err(error) if is_denied(&error) || error.reason() == Some(Reason::UnknownTopic) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// The replay topic and the offset of the replay that has become this dead letter, if the caller may read it.
@@ -203,18 +234,16 @@ pub(super) fn is_denied(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(refusal) if refusal.error_code() == Some(ErrorCode::PermissionDenied))
 }
 
-/// Whether a header of this name is the same in a record and in its dead letters.
-pub(super) fn is_kept(name: &str) -> bool {
-    !name.starts_with(HEADER_PREFIX) && !CHANGED_HEADERS.contains(&name)
+/// A dead letter has its time headers under other names, so a replay never sets them.
+fn has_times(letter: &DeadLetterRecord) -> bool {
+    letter.header(DELIVER_AT).is_some() || letter.header(EXPIRES_AT).is_some()
 }
 
 fn is_same(letter: &DeadLetterRecord, original: &ConsumedRecord) -> bool {
     let is_kept = |(name, _): &(&str, &Bytes)| is_kept(name);
-    // A dead letter has its time headers under other names, so a replay never sets them.
-    let has_times = letter.header(DELIVER_AT).is_some() || letter.header(EXPIRES_AT).is_some();
     letter.original_key() == original.key()
         && letter.value() == original.value()
         && letter.is_null() == original.is_null()
         && letter.headers().filter(is_kept).eq(original.headers().filter(is_kept))
-        && !has_times
+        && !has_times(letter)
 }

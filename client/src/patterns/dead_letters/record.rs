@@ -7,6 +7,7 @@ use std::{fmt, ops::Deref, str::FromStr};
 
 use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
 pub(super) use busbar_delivery::dead_letter::{ENTRY_HEADER, REPLAYED_HEADER};
+use busbar_delivery::seal::{SEAL_DIGITS, SEAL_HEADER};
 use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};
 use bytes::Bytes;
 
@@ -181,6 +182,11 @@ impl DeadLetterRecord {
     /// The claim under which the group gave the record up.
     pub(super) fn claim(&self) -> Option<u64> {
         newest_header(&self.record, CLAIM_HEADER)
+    }
+
+    /// The seal, if it has the right length. A forged one could be too long for a request, which would end the replay.
+    pub(super) fn seal(&self) -> Option<String> {
+        newest_header(&self.record, SEAL_HEADER).filter(|seal: &String| seal.len() == SEAL_DIGITS)
     }
 
     pub(super) fn position(&self) -> Position {

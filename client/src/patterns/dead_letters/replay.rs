@@ -83,7 +83,8 @@ impl DeadLetters {
     /// may be published again.
     ///
     /// In a cluster that enforces ACLs, dead letters and the journal may be forged by principals that can't publish to
-    /// the target. So without `to`, a dead letter is replayed only if its original record still exists and is the same.
+    /// the target. So without `to`, a dead letter is replayed only if its original record still exists and is the same,
+    /// or the broker has sealed that record, as it does in a topic with [`retention_groups`](crate::TopicOptions).
     ///
     /// # Errors
     /// [`DeadLetterError::Incomplete`] if dead letters are left out, such as those of a Kafka group, which need

@@ -173,6 +173,7 @@ impl Admin for Service {
             config: Some(topic.config()),
             partitions,
             key_index: topic.key_index,
+            group_retention: None,
         }))
     }
 

@@ -259,6 +259,7 @@ impl State {
             earlier_partition_counts: topic.earlier_counts.clone(),
             key_index: topic.key_index,
             enables_timers: false,
+            group_retention: None,
         })
     }
 

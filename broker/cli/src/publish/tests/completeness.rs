@@ -103,6 +103,9 @@ fn the_table_knows_each_field(record: Record, topic: TopicOptions) {
         key_index: _,
         retention_ms: _,
         retention_bytes: _,
+        // Both decide only when records are deleted, as `retention_bytes` does.
+        retention_groups: _,
+        retention_min_age_ms: _,
         partitions: _,
         replicas: _,
         durability: _,

@@ -2,6 +2,7 @@
 //! the records from the manifest.
 
 use std::{
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -15,8 +16,9 @@ use crate::{
     env::clock::Downtime,
     partition::{
         PartitionSet, Replica, expiry,
-        remote::{RemoteJob, start_by_age, start_by_size},
+        remote::{RemoteJob, bytes_below, start_by_age, start_by_size},
         retention_hold, sequencer,
+        size_limit::InBucket,
     },
     remote::Tree,
 };
@@ -35,6 +37,7 @@ pub(super) async fn expire(node: &LocalNode, set: &Arc<PartitionSet>) {
     let mut checked_id: Option<ObjectId> = None;
     let mut checked_limits: Option<Limits> = None;
     let mut ages_checked_at: Option<Instant> = None;
+    let mut measured = None;
     loop {
         tokio::time::sleep(node.config.retention.check_interval_ms.duration()).await;
         let Some(id) = committed_id(set) else { continue };
@@ -56,7 +59,8 @@ pub(super) async fn expire(node: &LocalNode, set: &Arc<PartitionSet>) {
             }
         }
 
-        let result = trim(node, set, id, due).await;
+        let measurement = measure(node, set, id, &mut measured).await;
+        let result = trim(node, set, id, due).await.and_then(|is_complete| measurement.map(|()| is_complete));
         let is_complete = matches!(result, Ok(true));
         report_result(node, set, RemoteJob::Retention, &result.map(drop));
         if is_complete {
@@ -67,6 +71,48 @@ pub(super) async fn expire(node: &LocalNode, set: &Arc<PartitionSet>) {
             }
         }
     }
+}
+
+/// What a measurement depends on.
+#[derive(PartialEq, Eq)]
+struct Measured {
+    manifest: ObjectId,
+    min_age_ms: u64,
+    remote_only: Vec<Range<Offset>>,
+}
+
+/// For a topic whose retention follows groups, notes the size and the age of what is only in the bucket. The retention
+/// controller and the size limit act on that, because neither may wait for the bucket.
+async fn measure(
+    node: &LocalNode,
+    set: &Arc<PartitionSet>,
+    manifest: ObjectId,
+    last: &mut Option<(Measured, Instant)>,
+) -> Result<(), RemoteError> {
+    let Some(min_age_ms) = set.config().retention_min_age_ms else { return Ok(()) };
+    let replicas = set.replicas();
+    let measured = Measured { manifest, min_age_ms, remote_only: replicas.iter().map(|it| it.remote_only()).collect() };
+    let now = node.clock.now();
+    let interval = age_interval(node, min_age_ms);
+    if last.as_ref().is_some_and(|(before, at)| *before == measured && now < *at + interval) {
+        return Ok(());
+    }
+
+    let before_ms = node.clock.older_than(min_age_ms, Downtime::Counts);
+    for (replica, offsets) in replicas.iter().zip(&measured.remote_only) {
+        let mut in_bucket = InBucket::default();
+        if !offsets.is_empty() {
+            let tree = set.remote().tree(manifest).await?;
+            let partition = replica.partition();
+            let deleted_bytes = bytes_below(&tree, partition, offsets.start).await?;
+            let bytes = bytes_below(&tree, partition, offsets.end).await?.saturating_sub(deleted_bytes);
+            let aged_below = start_by_age(&tree, partition, before_ms, interval.as_millis() as u64).await?;
+            in_bucket = InBucket { bytes, min_age_ms, aged_below };
+        }
+        replica.log().fill.set_in_bucket(in_bucket);
+    }
+    *last = Some((measured, now));
+    Ok(())
 }
 
 fn age_interval(node: &LocalNode, keep_ms: u64) -> Duration {

@@ -70,7 +70,8 @@ impl FutureTimes {
             let ahead_ms = replica.read_state(|state| state.log_time_ms()).saturating_sub(now_ms);
 
             // Only a log with a future time and with retention by age needs marks.
-            let keep_ms = if ahead_ms > FUTURE_MS { replica.config().retention_ms } else { None };
+            let config = (ahead_ms > FUTURE_MS).then(|| replica.config());
+            let keep_ms = config.and_then(|config| config.retention_ms.or(config.retention_min_age_ms));
             let Some(keep_ms) = keep_ms else {
                 // Drop its old marks, unless the replica is still replaying and may yet reach the future time.
                 let Some(marks) = all.get(&place) else { continue };

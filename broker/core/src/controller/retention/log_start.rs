@@ -10,7 +10,7 @@ use busbar_machine::transaction::{Change, Reply, TransactionRef};
 use busbar_proto::{LogIndex, Offset};
 use futures::StreamExt as _;
 
-use super::future_times::FutureTimes;
+use super::{future_times::FutureTimes, named_groups};
 use crate::{
     cluster::{LocalNode, LocalReplica},
     controller::transactions,
@@ -91,9 +91,16 @@ impl RetentionController {
         let mut blocking = BTreeSet::new();
         if set.group().leadership().is_self {
             let read_until = self.node.clock.now() + READ_TIME;
-            let mut starts = Vec::new();
+            let mut by_limits = Vec::new();
             for replica in &replicas {
-                let Some(wanted) = self.new_log_start(set, replica, read_until).await else { continue };
+                by_limits.push(self.new_log_start(set, replica, read_until).await);
+            }
+            // The groups are asked last, so that a reset has only moments in which to come too late.
+            let by_groups = Box::pin(named_groups::log_starts(&self.node, &self.future_times, set)).await;
+
+            let mut starts = Vec::new();
+            for (replica, by_limit) in replicas.iter().zip(by_limits) {
+                let Some(wanted) = by_limit.max(by_groups.get(&replica.partition()).copied()) else { continue };
                 let start = wanted.min(retention_hold::log_start_max(replica, self.node.clock.now(), grace));
                 if start > replica.bounds().0 {
                     starts.push((replica.partition(), start));

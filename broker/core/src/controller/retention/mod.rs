@@ -2,7 +2,7 @@
 //!
 //! | loop | job | helpers |
 //! |---|---|---|
-//! | `log_start` | advances log starts and purges logs | `future_times` |
+//! | `log_start` | advances log starts and purges logs | `future_times`, `named_groups` |
 //! | `reclaim` | frees the space of deleted records in shared groups | |
 //! | `merge` | merges small segments | |
 //! | `erasure` | removes deleted records from the disk | |
@@ -18,6 +18,7 @@ pub(super) mod key_indexes;
 pub(super) mod log_start;
 pub(super) mod merge;
 mod queues;
+mod named_groups;
 pub(super) mod reclaim;
 pub(super) mod requested;
 mod shard_history;

@@ -54,7 +54,7 @@ pub use self::{
     pinning::{PinPlan, PinnedRun},
     runs::Run,
 };
-use super::{readable_end::ReadableEnd, retention_hold::StableHistory};
+use super::{readable_end::ReadableEnd, retention_hold::StableHistory, size_limit::Fill};
 use crate::{
     env::{StateStore, Tasks},
     raft::{AppliedState, Group, group::StoredEntry},
@@ -68,6 +68,7 @@ pub struct PartitionLog {
     marker_searches: MarkerSearches,
     pub(super) stable_history: StableHistory,
     pub(super) readable_end: ReadableEnd,
+    pub(crate) fill: Fill,
 }
 
 enum Layout {
@@ -90,6 +91,7 @@ impl PartitionLog {
             marker_searches: MarkerSearches::default(),
             stable_history: StableHistory::default(),
             readable_end: ReadableEnd::default(),
+            fill: Fill::default(),
         };
 
         if partitions.len() == 1 {
@@ -123,6 +125,14 @@ impl PartitionLog {
     pub(super) async fn size_bytes(&self) -> u64 {
         match &self.layout {
             Layout::Own(_) => self.group.log().size_bytes(),
+            Layout::Shared(shared) => shared.size_bytes().await,
+        }
+    }
+
+    /// Like [`Self::size_bytes`], without the deleted records, unless the log can't be read. That may read a segment.
+    pub(super) async fn retained_bytes(&self) -> u64 {
+        match &self.layout {
+            Layout::Own(own) => own.retained_bytes().await.unwrap_or_else(|_| self.group.log().size_bytes()),
             Layout::Shared(shared) => shared.size_bytes().await,
         }
     }

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 pub(super) use self::reader::RemoteReader;
 pub(crate) use self::{
     import::{import, skip_to},
-    retention::{latest_time_ms, start_by_age, start_by_size},
+    retention::{bytes_below, latest_time_ms, start_by_age, start_by_size},
     source::UploadSource,
 };
 use super::{PartitionSet, Replica};

@@ -65,6 +65,19 @@ pub(crate) async fn start_by_age(
     Ok(expired.last().map_or(start, |batch| batch.summary.next_offset()))
 }
 
+/// The bytes of the blocks that end by `offset`, deleted ones included.
+pub(crate) async fn bytes_below(tree: &Tree, partition: PartitionId, offset: Offset) -> Result<u64, BucketError> {
+    let mut bytes = 0;
+    let is_cut = |extent: &Extent| {
+        if extent.end <= offset {
+            bytes += extent.bytes;
+        }
+        extent.start < offset && offset < extent.end
+    };
+    tree.find(partition, is_cut).await?;
+    Ok(bytes)
+}
+
 /// An upper bound on the timestamps of the records at `offsets`.
 ///
 /// The uploader commits this bound for the records that leave the replicas, so that a search for a later time can skip

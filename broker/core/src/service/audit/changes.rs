@@ -163,7 +163,8 @@ pub(crate) fn topic_name(catalog: &Catalog, id: TopicId) -> String {
 /// A topic's settings by name. They come from the stored form, so that a new setting can't be forgotten here.
 fn settings(config: &TopicConfig, properties: &Properties) -> BTreeMap<String, String> {
     let mut settings = properties.clone();
-    flatten("", serde_json::to_value(config).unwrap_or_default(), &mut settings);
+    let without_secret = TopicConfig { seal_key: None, ..*config };
+    flatten("", serde_json::to_value(without_secret).unwrap_or_default(), &mut settings);
     settings
 }
 

@@ -1,6 +1,6 @@
 //! How new settings can remove records that would have stayed, whatever the topic holds. Pure.
 
-use busbar_machine::catalog::TopicConfig;
+use busbar_machine::catalog::{Topic, TopicConfig};
 
 use crate::config::Config;
 
@@ -16,9 +16,10 @@ pub(in crate::service) const REORDERED_KEYS: &str =
 pub(in crate::service) const ALL_DELETED: &str = "all its records are deleted";
 
 /// All effects of new settings; empty if they remove nothing.
-pub(in crate::service) fn of_settings(node: &Config, before: &TopicConfig, after: &TopicConfig) -> String {
-    let mut effects = of_retention(before, after);
-    effects.extend(of_compaction(node, before, after));
+pub(in crate::service) fn of_settings(node: &Config, before: &Topic, after: &Topic) -> String {
+    let mut effects = of_retention(&before.config, &after.config);
+    effects.extend(of_named_groups(before, after));
+    effects.extend(of_compaction(node, &before.config, &after.config));
     effects.join("; ")
 }
 
@@ -38,13 +39,22 @@ pub(super) fn of_retention(before: &TopicConfig, after: &TopicConfig) -> Vec<&'s
     if is_lowered(before.retention_ms, after.retention_ms) {
         effects.push("older records are deleted");
     }
-    if is_lowered(before.retention_bytes, after.retention_bytes) {
+    if is_lowered(before.deleting_bytes(), after.deleting_bytes()) {
         effects.push("records beyond the size are deleted");
     }
     if changes_age_basis(before, after) {
         effects.push("records age by another time");
     }
     effects
+}
+
+/// The effect of a retention that starts to follow groups, stops to wait for one, or gets a lower minimum age.
+pub(super) fn of_named_groups(before: &Topic, after: &Topic) -> Option<&'static str> {
+    let min_age_ms = after.config.retention_min_age_ms?;
+    let expires_anyway = before.config.retention_ms.is_some_and(|limit_ms| limit_ms <= min_age_ms);
+    let drops_group = before.retention_groups().any(|group| after.retention_groups().all(|kept| kept != group));
+    let is_sooner = drops_group || is_lowered(before.config.retention_min_age_ms, Some(min_age_ms));
+    (is_sooner && !expires_anyway).then_some("records are deleted once the named groups have finished them")
 }
 
 pub(super) fn of_compaction(node: &Config, before: &TopicConfig, after: &TopicConfig) -> Option<&'static str> {

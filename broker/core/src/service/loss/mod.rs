@@ -139,8 +139,8 @@ impl LossGuard {
 
         let mut losses = Vec::new();
         let level = self.node.catalog.read(|catalog| catalog.feature_level());
-        if let Ok(after) = change.settings.apply(topic.name.as_str(), topic.config, level) {
-            losses.extend(self.of_settings(context, topic, &after).await);
+        if let Ok(config) = change.settings.apply(topic.name.as_str(), topic.config, level) {
+            losses.extend(self.of_settings(context, topic, &Topic { config, ..topic.clone() }).await);
         }
         if change.partitions.is_some_and(|count| count > topic.partition_count()) {
             losses.extend(self.of_growth(context, topic, topic.config.cleanup.compacts()).await);
@@ -153,8 +153,8 @@ impl LossGuard {
 
     /// What the settings `after` remove of the stored records.
     #[boxed]
-    pub(super) async fn of_settings(&self, context: &RequestContext, topic: &Topic, after: &TopicConfig) -> Vec<Loss> {
-        if effects::of_settings(&self.node.config, &topic.config, after).is_empty() {
+    pub(super) async fn of_settings(&self, context: &RequestContext, topic: &Topic, after: &Topic) -> Vec<Loss> {
+        if effects::of_settings(&self.node.config, topic, after).is_empty() {
             return Vec::new();
         }
         let stored = self.stored(topic).await;
@@ -163,9 +163,43 @@ impl LossGuard {
         }
 
         let readers = self.readers(context, topic, &stored).await;
-        let mut losses = Vec::from_iter(self.of_retention(topic, after, &stored, &readers).await);
-        losses.extend(self.of_compaction(topic, after, &stored, &readers).await);
+        let mut losses = Vec::from_iter(self.of_retention(topic, &after.config, &stored, &readers).await);
+        losses.extend(self.of_compaction(topic, &after.config, &stored, &readers).await);
+        losses.extend(self.of_named_groups(topic, after, &stored, &readers.unnamed_by(after)).await);
         losses
+    }
+
+    /// `others` are the groups that the topic no longer waits for, or never did.
+    async fn of_named_groups(&self, topic: &Topic, after: &Topic, stored: &Findings, others: &Readers) -> Option<Loss> {
+        let effect = effects::of_named_groups(topic, after)?;
+        let retention_ms = after.config.retention_min_age_ms;
+        let aging = SurveyRecordsRequest { retention_ms, horizon_ms: HORIZON_MS, ..question(SurveyQuestion::Expiring) };
+        let aged = survey::ask(&self.node, topic.id, stored, aging).await;
+
+        let mut victims = Vec::from_iter(self.unsealed_dead_letters(topic).await);
+        if aged.is_nothing() {
+            return (!victims.is_empty()).then(|| Loss::new(effect.to_owned(), &victims));
+        }
+        victims.extend(self.lost_dead_letters(topic).await);
+        victims.extend(others.victims(&aged.ranges));
+        Some(Loss::new(format!("{effect} ({} old enough within a day)", aged.amount()), &victims))
+    }
+
+    /// Dead letters are sealed only from now on, and a replay under ACLs checks the others against their originals.
+    async fn unsealed_dead_letters(&self, topic: &Topic) -> Option<String> {
+        if topic.config.follows_groups() || !self.authorizer.is_enforcing() {
+            return None;
+        }
+        let targets: Vec<Topic> = self.node.catalog.read(|catalog| {
+            let owned = catalog.topics().owned_by(topic.id).filter(|(_, link)| link.role == Role::DeadLetters);
+            owned.map(|(letters, _)| letters.clone()).collect()
+        });
+        for letters in &targets {
+            if !self.stored(letters).await.is_nothing() {
+                return Some(format!("a replay of the dead letters stored so far needs `--trust {}`", topic.name));
+            }
+        }
+        None
     }
 
     async fn of_retention(
@@ -350,7 +384,7 @@ fn question(question: SurveyQuestion) -> SurveyRecordsRequest {
 /// Asks only about the limits that the change makes stricter, because the others would delete their records anyway.
 fn question_of_retention(before: &TopicConfig, after: &TopicConfig) -> SurveyRecordsRequest {
     let is_age_lowered = effects::is_lowered(before.retention_ms, after.retention_ms);
-    let is_size_lowered = effects::is_lowered(before.retention_bytes, after.retention_bytes);
+    let is_size_lowered = effects::is_lowered(before.deleting_bytes(), after.deleting_bytes());
     let retention_ms = after.retention_ms.filter(|_| is_age_lowered || effects::changes_age_basis(before, after));
     // With the same age by another time, a record whose two times agree loses nothing, and must stay out of the count.
     let horizon_ms = if is_age_lowered { HORIZON_MS } else { HORIZON_MS.min(retention_ms.unwrap_or(0) / 2) };

@@ -40,6 +40,8 @@ struct Reader {
     name: Option<String>,
     /// False for a queue that promises no order.
     has_key_order: bool,
+    /// The name, even if the caller may not see it.
+    group: String,
     positions: BTreeMap<u32, Position>,
 }
 
@@ -55,7 +57,8 @@ impl Reader {
             let position = Position { progress: Progress::described(&state), has_scheduled: state.delayed > 0 };
             positions.insert(state.partition, position);
         }
-        Self { name: Some(described.group), has_key_order: !described.is_queue, positions }
+        let group = described.group;
+        Self { name: Some(group.clone()), has_key_order: !described.is_queue, group, positions }
     }
 
     /// The offset below which the group has finished all records.
@@ -137,6 +140,12 @@ impl Readers {
     /// Those that get each key's records in order.
     pub(super) fn with_key_order(mut self) -> Self {
         self.lagging.retain(|reader| reader.has_key_order);
+        self
+    }
+
+    /// Those that the retention of `topic` does not wait for.
+    pub(super) fn unnamed_by(mut self, topic: &Topic) -> Self {
+        self.lagging.retain(|reader| topic.retention_groups().all(|named| named != reader.group));
         self
     }
 

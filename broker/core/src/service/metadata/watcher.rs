@@ -117,9 +117,19 @@ impl Source {
 pub(super) fn hash_of(response: &v1::MetadataResponse) -> u64 {
     let mut hasher = DefaultHasher::new();
     response.nodes.hash(&mut hasher);
-    for v1::Topic { name, id, partitions, config, changes, earlier_partition_counts, key_index: _, enables_timers } in
-        &response.topics
-    {
+    for topic in &response.topics {
+        let v1::Topic {
+            name,
+            id,
+            partitions,
+            config,
+            changes,
+            earlier_partition_counts,
+            key_index: _,
+            enables_timers,
+            // `changes` covers it.
+            group_retention: _,
+        } = topic;
         (name, id, partitions, config, changes, earlier_partition_counts, enables_timers).hash(&mut hasher);
     }
     hasher.finish()

@@ -5,9 +5,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_delivery::dead_letter::{
-    HEADERS_MAX, KAFKA_WORKERS_HEADER, Metadata, TOPIC_HEADER, TOPIC_ID_HEADER, add_key, restore_original_position,
-    stored_name, too_large, too_many_headers,
+use busbar_delivery::{
+    dead_letter::{
+        HEADERS_MAX, KAFKA_WORKERS_HEADER, Metadata, TOPIC_HEADER, TOPIC_ID_HEADER, add_key, restore_original_position,
+        stored_name, too_large, too_many_headers,
+    },
+    seal::SEAL_HEADER,
 };
 use busbar_machine::group::PartitionKey;
 use busbar_planted::{Bug, planted};
@@ -33,6 +36,7 @@ use crate::{
         unpacker::{Unpacker, limit_for},
     },
     queue::GivenUp,
+    service::seals::Sealer,
 };
 
 /// The dead letters in flight for one partition: at most this many, and no further one beyond these bytes.
@@ -118,13 +122,15 @@ async fn try_store(leader: &Leader, round: &mut Round) -> Result<(), Refusal> {
     let Some(claim) = leader.queue.state.lock().slot(&leader.handle).map(|slot| slot.claim.get()) else {
         return Ok(());
     };
+    let source_id = source_id(leader);
     let maker = LetterMaker {
         group: leader.queue.name.as_str().to_owned(),
         topic: leader.topic.as_str().to_owned(),
         partition: leader.handle.key.partition,
         has_replays: leader.has_replays,
         target,
-        source_id: source_id(leader),
+        source_id,
+        sealer: leader.shared.node.catalog.read(|catalog| Sealer::of(catalog, source_id?)),
         claim,
         policy,
         copies_record: settings.copies_record,
@@ -257,6 +263,7 @@ struct LetterMaker {
     has_replays: bool,
     target: Target,
     source_id: Option<TopicId>,
+    sealer: Option<Sealer>,
     claim: u64,
     /// The policy that sets the limit on deliveries.
     policy: Option<PolicyRef>,
@@ -342,6 +349,10 @@ impl LetterMaker {
         };
 
         metadata.append_to(&mut headers);
+        // A dead letter without the record can't be replayed, and its seal would let a reader test guesses of the value.
+        if let Some(sealer) = self.sealer.filter(|_| self.copies_record && batch_records.is_none()) {
+            headers.push((SEAL_HEADER.to_owned(), sealer.seal(self.partition, record).into()));
+        }
         if self.has_only_kafka_workers {
             headers.push((KAFKA_WORKERS_HEADER.to_owned(), "true".into()));
         }
@@ -390,6 +401,7 @@ mod tests {
             has_replays: false,
             target,
             source_id: None,
+            sealer: None,
             claim: 1,
             policy: None,
             copies_record: true,

@@ -41,7 +41,7 @@ async fn count_step(broker: &Broker, context: &RequestContext, step: &mut Step, 
     let counted = match &step.action {
         Action::ConfigureTopic(wanted) if has_effect => {
             let Some(topic) = current(wanted.name.as_str()) else { return };
-            tokio::time::timeout_at(deadline, guard.of_settings(context, &topic, &wanted.config)).await
+            tokio::time::timeout_at(deadline, guard.of_settings(context, &topic, wanted)).await
         }
         Action::GrowTopic(name, _) => {
             let Some(topic) = current(name) else { return };

@@ -13,13 +13,13 @@ use busbar_machine::catalog::{
     Access, Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, MATCH_PATTERNS, NewTopic,
     Operation, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
-use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits};
+use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits, topic_configs::group_list};
 
 use super::{
     file::{Configs, OtherConfigs, SettingsFile, joined, mapping},
     invalid,
     plan::{Action, Listing, Plan, describe, within},
-    units::{Size, SizeLimit, TimeLimit},
+    units::{Size, SizeLimit, Time, TimeLimit},
 };
 use crate::{
     cluster::{
@@ -61,8 +61,12 @@ mapping! {
         store: bool,
         /// How long a record is kept.
         retention: TimeLimit,
-        /// How much a partition keeps.
+        /// How much a partition keeps. With `retention_groups`, a partition of this size refuses publishes.
         retention_bytes: SizeLimit,
+        /// Keep each record until these groups have finished it, and then delete it. An empty list turns that off.
+        retention_groups: Vec<String>,
+        /// With `retention_groups`, how long a finished record is kept at least. The default is a day.
+        retention_min_age: Time,
         /// The largest batch, and so the largest record.
         max_batch_bytes: Size,
         /// Whether the records are also stored in the nodes' bucket. It can't be turned off.
@@ -90,6 +94,8 @@ impl TopicSpec {
             store: None,
             retention: Some(TimeLimit(config.retention_ms)),
             retention_bytes: Some(SizeLimit(config.retention_bytes)),
+            retention_groups: Some(topic.retention_groups().map(str::to_owned).collect()),
+            retention_min_age: config.retention_min_age_ms.map(|ms| Time(Some(ms))),
             max_batch_bytes: Some(Size(Some(config.max_batch_bytes.into()))),
             remote: Some(config.remote.has_remote_storage()),
             local_retention: Some(TimeLimit(config.remote.local_retention_ms)),
@@ -109,6 +115,7 @@ impl TopicSpec {
             cleanup: all.cleanup.filter(|it| *it != Cleanup::Delete),
             key_index: all.key_index.filter(|has_index| *has_index),
             retention_bytes: all.retention_bytes.filter(|it| it.0.is_some() || defaults.retention_bytes.is_some()),
+            retention_groups: all.retention_groups.filter(|groups| !groups.is_empty()),
             max_batch_bytes: all.max_batch_bytes.filter(|_| has_own_size || defaults.max_batch_bytes.is_some()),
             remote: all.remote.filter(|_| is_remote || defaults.remote.is_some()),
             local_retention: all.local_retention.filter(|_| is_remote),
@@ -131,7 +138,7 @@ impl TopicSpec {
     }
 
     /// The configs that have a key of their own.
-    fn own_configs(&self) -> [(&'static str, Option<String>); 8] {
+    fn own_configs(&self) -> [(&'static str, Option<String>); 10] {
         let policy = self.cleanup.map(|cleanup| match cleanup {
             Cleanup::Delete => "delete",
             Cleanup::Compact => "compact",
@@ -144,6 +151,8 @@ impl TopicSpec {
             (keys::KEY_INDEX, self.key_index.map(|has_index| has_index.to_string())),
             (keys::RETENTION_MS, self.retention.map(TimeLimit::to_config)),
             (keys::RETENTION_BYTES, self.retention_bytes.map(SizeLimit::to_config)),
+            (keys::RETENTION_GROUPS, self.retention_groups.as_ref().map(|groups| groups.join(","))),
+            (keys::RETENTION_MIN_AGE_MS, self.retention_min_age.map(Time::to_config)),
             (keys::MAX_MESSAGE_BYTES, self.max_batch_bytes.map(Size::to_config)),
             (keys::REMOTE_STORAGE, self.remote.map(|is_on| is_on.to_string())),
             (keys::LOCAL_RETENTION_MS, self.local_retention.map(|limit| local(limit.0))),
@@ -152,6 +161,7 @@ impl TopicSpec {
     }
 
     pub(super) fn to_configs(&self) -> Result<Configs, Refusal> {
+        group_list(self.retention_groups.as_deref().unwrap_or_default())?;
         joined(&self.own_configs(), self.configs.as_ref())
     }
 
@@ -163,6 +173,9 @@ impl TopicSpec {
         };
         if is_limited(self.retention, self.retention_bytes) && !configs.deletes() {
             return Err(invalid("a retention needs `cleanup: delete` or `cleanup: both`"));
+        }
+        if self.retention_min_age.is_some() && !settings.follows_groups() {
+            return Err(invalid("`retention_min_age` needs `retention_groups`"));
         }
         if is_limited(self.local_retention, self.local_retention_bytes) && !settings.remote.has_remote_storage() {
             let advice = if settings.cleanup.compacts() {
@@ -311,10 +324,14 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
     let mut configs = TopicConfigs::new(broker.config(), base);
     spec.to_configs()?.iter().try_for_each(|(name, value)| configs.set(name, value))?;
     defaults.fill(name.as_str(), &mut configs, &[])?;
+    // The settings have no room for the names of groups.
+    let mut properties = other_configs(&configs);
+    let groups = configs.overrides().get(keys::RETENTION_GROUPS).filter(|list| !list.is_empty());
+    properties.extend(groups.map(|list| (keys::RETENTION_GROUPS.to_owned(), list.clone())));
     let wanted = NewTopic {
         partitions: spec.partitions.unwrap_or(1),
         config: spec.settings(&configs)?,
-        properties: other_configs(&configs),
+        properties,
         ..NewTopic::default()
     };
 
@@ -433,7 +450,7 @@ fn plan_configs(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicS
     let mut change = describe(subject, Some(&before), Some(&TopicSpec::of(node, &changed)));
     if !change.differences.is_empty() {
         plan.catalog.check_reconfiguration(topic, &changed.config, &changed.properties)?;
-        change.loss = effects::of_settings(node, &topic.config, &changed.config);
+        change.loss = effects::of_settings(node, topic, &changed);
         change.notes.extend(ignored_note(&configs));
         plan.push(Action::ConfigureTopic(Box::new(changed.clone())), change);
     }

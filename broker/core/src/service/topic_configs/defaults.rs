@@ -14,7 +14,7 @@ use super::{
     TopicConfigs,
     keys::{
         BACKUP, Kind, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES,
-        RETENTION_MS,
+        RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS,
     },
     remote,
 };
@@ -152,6 +152,9 @@ impl TopicDefaults {
         if before.remote.backup == Backup::Off && !configs.overrides().contains_key(BACKUP) {
             configs.set(BACKUP, "false")?;
         }
+        // Without its groups, the topic's size limit would delete unfinished records.
+        configs.keep(RETENTION_GROUPS);
+        configs.keep(RETENTION_MIN_AGE_MS);
         self.fill_with(topic, configs, |name, default| {
             let limit_before = match name {
                 RETENTION_MS => before.retention_ms,
@@ -205,6 +208,8 @@ impl TopicDefaults {
         Ok(match key.config {
             // An expired key would look absent, and its history would lose its start.
             RETENTION_MS | RETENTION_BYTES if settings.key_index => false,
+            // Only a limit that is stated for the topic may win over an unfinished record, or refuse publishes.
+            RETENTION_MS | RETENTION_BYTES if settings.follows_groups() => false,
             // A dead letter is often the last copy of its record, so it must not expire by default.
             RETENTION_MS | RETENTION_BYTES => configs.deletes() && !self.is_for_dead_letters(topic),
             // A dead letter must also fit, so a default may only raise the limit of its topic.

@@ -3,8 +3,9 @@
 use busbar_machine::catalog::{Backup, Durability, MATCH_PATTERNS, TopicConfig, UPLOAD_WITHIN_MS_MIN};
 pub use busbar_proto::topic_configs::{
     BACKUP, DELETE_RETENTION_MS, HISTORY_TRUNCATED, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
-    MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, TIMERS, UPLOAD_WITHIN_MS,
+    MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS, TIMERS, UPLOAD_WITHIN_MS,
 };
+use busbar_proto::topic_configs::RETENTION_MIN_AGE_MS_DEFAULT;
 
 use crate::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
 
@@ -129,6 +130,7 @@ impl Key {
             BACKUP => topic.remote.is_enabled.to_string(),
             DELETE_RETENTION_MS => node.compaction.delete_retention_ms.get().to_string(),
             MAX_MESSAGE_BYTES => KAFKA_BATCH_BYTES_DEFAULT.to_string(),
+            RETENTION_MIN_AGE_MS => RETENTION_MIN_AGE_MS_DEFAULT.to_string(),
             UPLOAD_WITHIN_MS => node.remote.upload_within_ms.get().to_string(),
             "min.insync.replicas" => (topic.replicas / 2 + 1).to_string(),
             "segment.bytes" => node.log.segment_bytes.get().min(i32::MAX as u64).to_string(),
@@ -177,6 +179,9 @@ keys! {
     MATCH_PATTERNS, "", Boolean, "true", Applied,
         "whether a pattern such as orders.* can match the topic; if unset, not one for dead letters or replies";
     RETENTION_BY, "", Text(&["append_time", RECORD_TIME]), "append_time", Applied, "the time from which a record ages";
+    RETENTION_GROUPS, "", List, "", Applied,
+        "the groups that must have finished a record before it is deleted; retention.bytes then refuses publishes";
+    RETENTION_MIN_AGE_MS, "", Long(0), "", Applied, "with such groups, how long a finished record is kept at least";
     TIMERS, "", Boolean, "false", Applied,
         "whether a topic with a key index has timers although it is not compacted; an open copy sets this";
     UPLOAD_WITHIN_MS, "", Long(UPLOAD_WITHIN_MS_MIN as i64), "", Applied,

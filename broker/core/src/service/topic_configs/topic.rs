@@ -12,14 +12,17 @@ use busbar_machine::catalog::{
     ALL_REPLICAS, Backup, Cleanup, Durability, Properties, TimeConfig, Topic, TopicConfig, is_replica_list,
     shorten_replica_lists,
 };
-use busbar_proto::{Reason, Refusal, limits};
+use busbar_proto::{
+    GroupName, Reason, Refusal, limits,
+    topic_configs::{RETENTION_GROUPS_MAX, RETENTION_MIN_AGE_MS_DEFAULT},
+};
 
 use super::{
     IGNORED_CONFIGS,
     keys::{
         BACKUP, CLEANUP_POLICY, DELETE_RETENTION_MS, KEEP_LAST_RECORD, KEY_INDEX, KEYS, Key, Kind,
         LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, LOG_APPEND_TIME, MAX_COMPACTION_LAG_MS, MAX_MESSAGE_BYTES,
-        MIN_COMPACTION_LAG_MS, RECORD_TIME, REMOTE_STORAGE, RETENTION_BY, RETENTION_BYTES, RETENTION_MS, Support,
+        MIN_COMPACTION_LAG_MS, RECORD_TIME, REMOTE_STORAGE, RETENTION_BY, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS, Support,
         TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_DIFFERENCE_MAX_MS, TIMESTAMP_TYPE, UPLOAD_WITHIN_MS,
         items,
     },
@@ -103,6 +106,13 @@ impl<'a> TopicConfigs<'a> {
         entries.try_for_each(|(name, value)| {
             self.set_or_cap(name, value.ok_or_else(|| invalid(format!("config {} has no value", quoted(name))))?)
         })
+    }
+
+    /// Gives a config that is no longer set the value that it had before any change.
+    pub(super) fn keep(&mut self, name: &str) {
+        if let Some(value) = self.unchanged.get(name) {
+            self.overrides.entry(name.to_owned()).or_insert_with(|| value.clone());
+        }
     }
 
     /// Sets one config, unless Busbar could not keep what it promises.
@@ -230,6 +240,7 @@ impl<'a> TopicConfigs<'a> {
             cleanup,
             retention_bytes: retention(RETENTION_BYTES),
             retention_ms: retention(RETENTION_MS),
+            retention_min_age_ms: self.min_age_ms(cleanup)?,
             max_batch_bytes,
             delete_retention_ms: self.number(DELETE_RETENTION_MS),
             times: self.time_settings(),
@@ -241,6 +252,28 @@ impl<'a> TopicConfigs<'a> {
         };
         config.validate()?;
         Ok(config)
+    }
+
+    fn retention_groups(&self) -> Vec<&str> {
+        self.overrides.get(RETENTION_GROUPS).map(|list| items(list).collect()).unwrap_or_default()
+    }
+
+    /// The minimum age, if the topic names groups.
+    fn min_age_ms(&self, cleanup: Cleanup) -> Result<Option<u64>, Refusal> {
+        let groups = self.retention_groups();
+        if groups.is_empty() {
+            return Ok(None);
+        }
+        if groups.len() > RETENTION_GROUPS_MAX {
+            return Err(invalid(format!("{RETENTION_GROUPS} may name at most {RETENTION_GROUPS_MAX} groups")));
+        }
+        if let Some(name) = groups.iter().find(|name| GroupName::from_free_text(name).is_err()) {
+            return Err(invalid(format!("{RETENTION_GROUPS} has {}, which is no group's name", quoted(name))));
+        }
+        if cleanup == Cleanup::Delete && !self.deletes() {
+            return Err(invalid(format!("{RETENTION_GROUPS} needs {CLEANUP_POLICY} delete")));
+        }
+        Ok(Some(self.number(RETENTION_MIN_AGE_MS).unwrap_or(RETENTION_MIN_AGE_MS_DEFAULT)))
     }
 
     fn time_settings(&self) -> TimeConfig {
@@ -266,7 +299,8 @@ impl<'a> TopicConfigs<'a> {
 
     pub fn has_no_effect(&self, key: &Key) -> bool {
         let uploads = remote::settings(self.node, &self.overrides, self.base.remote);
-        key.support == Support::Ignored || remote::has_no_effect(key.name, &uploads)
+        let lacks_groups = key.name == RETENTION_MIN_AGE_MS && self.retention_groups().is_empty();
+        key.support == Support::Ignored || lacks_groups || remote::has_no_effect(key.name, &uploads)
     }
 
     /// The names of the configs whose values are not in force, as a list.
@@ -291,7 +325,7 @@ impl<'a> TopicConfigs<'a> {
 }
 
 /// The configs that say the same as `config`; `None` for a default.
-fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 16] {
+fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 17] {
     let times = &config.times;
     let remote = &config.remote;
     let text = |number: Option<u64>| number.map(|number| number.min(i64::MAX as u64).to_string());
@@ -307,6 +341,7 @@ fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 16] {
         (MAX_MESSAGE_BYTES, text(batch_bytes.map(u64::from))),
         (RETENTION_BYTES, text(config.retention_bytes)),
         (RETENTION_MS, text(config.retention_ms)),
+        (RETENTION_MIN_AGE_MS, text(config.retention_min_age_ms)),
         (RETENTION_BY, times.retains_by_record_time.then(|| RECORD_TIME.to_owned())),
         (TIMESTAMP_TYPE, times.stamps_append_time.then(|| LOG_APPEND_TIME.to_owned())),
         (TIMESTAMP_BEFORE_MAX_MS, text(times.timestamp_before_max_ms)),
@@ -448,6 +483,36 @@ mod tests {
 
         configs.set(LOCAL_RETENTION_MS, "5").unwrap();
         assert_eq!(configs.checked_settings().unwrap_err().message, TopicConfig::KEY_INDEX_NEEDS_LOCAL_RECORDS);
+    }
+
+    #[test]
+    fn named_groups_have_a_minimum_age_and_need_a_plain_topic() {
+        let node = Config::default();
+        let settings = |pairs: &[(&str, &str)]| {
+            let mut configs = TopicConfigs::new(&node, TopicConfig::default());
+            pairs.iter().try_for_each(|(name, value)| configs.set(name, value))?;
+            configs.checked_settings()
+        };
+        let groups = (RETENTION_GROUPS, "billing, audit");
+        let limited = settings(&[groups, (RETENTION_BYTES, "5")]).unwrap();
+        assert_eq!(limited.retention_min_age_ms, Some(86_400_000));
+        assert_eq!(limited.retention_at(0).bytes, None);
+        assert_eq!(limited.refusing_bytes(), Some(5));
+        assert_eq!(settings(&[groups, (RETENTION_MIN_AGE_MS, "0")]).unwrap().retention_min_age_ms, Some(0));
+        assert_eq!(settings(&[(RETENTION_GROUPS, ""), (RETENTION_MIN_AGE_MS, "0")]), Ok(TopicConfig::default()));
+
+        let many = vec!["g"; RETENTION_GROUPS_MAX + 1].join(",");
+        for (other, fault) in [
+            ((CLEANUP_POLICY, "compact"), "compaction or a key index"),
+            ((CLEANUP_POLICY, "compact,delete"), "compaction or a key index"),
+            ((KEY_INDEX, "true"), "compaction or a key index"),
+            ((CLEANUP_POLICY, ""), "needs cleanup.policy delete"),
+            ((RETENTION_GROUPS, "a\u{7}"), "no group's name"),
+            ((RETENTION_GROUPS, many.as_str()), "at most 32"),
+        ] {
+            let refusal = settings(&[groups, other]).unwrap_err();
+            assert!(refusal.message.contains(fault), "{refusal}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use busbar_proto::{Reason, Refusal, limits};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    RemoteConfig,
+    RemoteConfig, SealKey,
     times::{TimeConfig, is_default},
 };
 use crate::{catalog::FeatureLevel, retention};
@@ -88,6 +88,13 @@ pub struct TopicConfig {
     /// Whether each replica keeps a key index, from feature level 14. Fixed when the topic is created.
     #[serde(default, skip_serializing_if = "is_default")]
     pub key_index: bool,
+    /// Set if the topic names groups that must finish each record: how long a finished one is kept at least, in
+    /// milliseconds. From feature level 15.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_min_age_ms: Option<u64>,
+    /// Set once the topic has named such groups. The key never changes, because dead letters may wait for years.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seal_key: Option<SealKey>,
 }
 
 impl Default for TopicConfig {
@@ -105,6 +112,8 @@ impl Default for TopicConfig {
             was_compacted: false,
             remote: RemoteConfig::default(),
             key_index: false,
+            retention_min_age_ms: None,
+            seal_key: None,
         }
     }
 }
@@ -137,7 +146,7 @@ impl TopicConfig {
                     .to_owned(),
             );
         }
-        if let Some(fault) = self.key_index_fault() {
+        if let Some(fault) = self.key_index_fault().or_else(|| self.group_retention_fault()) {
             return invalid(fault.to_owned());
         }
         self.remote_fault().map_or(Ok(()), invalid)

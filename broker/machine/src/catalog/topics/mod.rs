@@ -6,6 +6,7 @@
 mod changes;
 mod companions;
 mod config;
+mod group_retention;
 mod erased;
 mod key_index;
 mod leftovers;
@@ -26,6 +27,7 @@ pub use self::{
     changes::{Changes, ConfigChange},
     companions::{CompanionUpload, Companions},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
+    group_retention::SealKey,
     ownership::{Link, Linking, OWNERS_PER_COMMAND_MAX, Ownership, Role, Stated, Tie},
     properties::{ALL_REPLICAS, MATCH_PATTERNS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
     remote::{Backup, RemoteConfig, UPLOAD_WITHIN_MS_MIN},
@@ -167,6 +169,9 @@ impl Topics {
         }
 
         config.validate()?;
+        if config.follows_groups() {
+            level.require(FeatureLevel::V15)?;
+        }
         properties::check(self, properties, &topic.properties, level, Room::Limit)
     }
 
@@ -279,6 +284,9 @@ impl Topics {
         wanted.config.validate()?;
         if wanted.config.key_index {
             level.require(FeatureLevel::V14)?;
+        }
+        if wanted.config.follows_groups() {
+            level.require(FeatureLevel::V15)?;
         }
         properties::check(self, &wanted.properties, &Properties::new(), level, room)
     }

@@ -74,6 +74,11 @@ impl RemoteConfig {
     pub fn was_restored(&self) -> bool {
         self.expires_from_ms.is_some()
     }
+
+    /// Whether records expire by age at `now_ms`.
+    pub(super) fn expires_at(&self, now_ms: i64) -> bool {
+        !self.is_restoring && self.expires_from_ms.is_none_or(|from_ms| now_ms >= from_ms)
+    }
 }
 
 impl TopicConfig {
@@ -91,13 +96,11 @@ impl TopicConfig {
         }
     }
 
-    /// The retention limits that are in force at `now_ms`.
+    /// The limits beyond which records are deleted at `now_ms`.
     pub fn retention_at(&self, now_ms: i64) -> Limits {
-        let expires = self.remote.expires_from_ms.is_none_or(|from_ms| now_ms >= from_ms);
-        if self.remote.is_restoring {
-            Limits::default()
-        } else {
-            Limits { bytes: self.retention_bytes, ms: self.retention_ms.filter(|_| expires) }
+        Limits {
+            bytes: self.deleting_bytes().filter(|_| !self.remote.is_restoring),
+            ms: self.retention_ms.filter(|_| self.remote.expires_at(now_ms)),
         }
     }
 

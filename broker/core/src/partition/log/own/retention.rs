@@ -125,6 +125,28 @@ impl OwnLog {
         Ok(log_start)
     }
 
+    /// The bytes of the entries from the log start on.
+    pub(in crate::partition::log) async fn retained_bytes(&self) -> Result<u64, ReadError> {
+        let (log_start, high_watermark) = self.bounds();
+        let first = self.entry_at(log_start).await?.filter(|_| log_start < high_watermark);
+        let Some(first) = first else { return Ok(0) };
+
+        // Only the segment in which the log starts is read. Without one, all entries are in the journal.
+        let mut end = self.view(first).end.get();
+        let mut later_bytes = 0;
+        let mut left_bytes = self.group.log().size_bytes();
+        for segment in self.group.log().segments().await {
+            left_bytes = left_bytes.saturating_sub(segment.bytes);
+            if segment.last_index >= first.get() {
+                later_bytes = left_bytes;
+                end = end.min(segment.last_index + 1);
+                break;
+            }
+        }
+        let sizes = self.entry_sizes(first, LogIndex::new(end)).await?;
+        Ok(later_bytes + sizes.iter().map(|(_, bytes)| bytes).sum::<u64>())
+    }
+
     /// The valid entries from `from` to before `end`, each with its bytes.
     async fn entry_sizes(&self, mut from: LogIndex, end: LogIndex) -> Result<Vec<(LogIndex, u64)>, ReadError> {
         let mut sizes = Vec::new();
