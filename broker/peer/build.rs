@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     descriptors.file.iter_mut().filter(|file| file.name() != "peer.proto").for_each(|file| file.service.clear());
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".")
         .codec_path("busbar_proto::codec::PreallocCodec")
         .extern_path(".busbar.v1", "::busbar_proto::v1")
         .compile_fds(descriptors)?;

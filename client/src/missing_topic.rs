@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use busbar_proto::{
     Reason, Refusal, limits, ops,
-    topic_configs::{MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS},
+    topic_configs::{MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MS, group_list},
     v1,
 };
 use futures::future::BoxFuture;
@@ -97,6 +97,7 @@ pub(crate) fn ensure<'a>(
     options: &'a TopicOptions,
 ) -> BoxFuture<'a, Result<bool, ClientError>> {
     Box::pin(async move {
+        group_list(&options.retention_groups)?;
         let mut found = find(cluster, name).await?;
         if found.is_none() && create_to_fit(cluster, name, options).await? {
             return Ok(true);

@@ -48,6 +48,26 @@ test("a topic is created, changed and deleted", async () => {
   assert.equal((await described()).retention_ms, 3_600_000);
 });
 
+test("a topic keeps its records until groups have finished them", async () => {
+  const page = await open("topics");
+  const dialog = page.getByRole("dialog");
+  const described = async () => (await cluster.run(["topic", "list"]))[0].topics.find(({ name }) => name === "jobs");
+  await click(page, "Create topic");
+  await dialog.getByLabel("Name").fill("jobs");
+  await dialog.getByLabel("Replicas").fill("1");
+  await dialog.getByLabel("Keep until finished by").fill("mail, audit");
+  await dialog.getByLabel("Minimum age").fill("1h");
+  await click(dialog, "Create topic");
+  await shows(page, "retention: until finished by mail and audit");
+  assert.equal((await described()).retention_min_age_ms, 3_600_000);
+
+  await click(page, "Change");
+  await dialog.getByLabel("Keep until finished by").fill("");
+  await click(dialog, "Save changes");
+  await shows(page, "retention: forever");
+  assert.equal((await described()).retention_groups, undefined);
+});
+
 test("a topic is renamed after a preview", async () => {
   await createTopic("before");
   await createTopic("before.dlq");

@@ -28,7 +28,7 @@ pub(crate) mod users;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_proto::{NodeId, TopicId, ops, v1};
+use busbar_proto::{NodeId, TopicId, ops, topic_configs::group_list, v1};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 

@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{
     ops,
-    topic_configs::{KEY_INDEX, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS, means_forever},
+    topic_configs::{
+        KEY_INDEX, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS,
+        means_forever,
+    },
     v1,
 };
 

@@ -24,7 +24,8 @@ impl FullDisk {
 
     /// Whether `refusal`, which the last of `attempts` has met, ends the retries.
     pub(crate) fn gives_up(self, refusal: &Refusal, attempts: u32) -> bool {
-        let has_no_other_leader = matches!(refusal.error_code(), Some(ErrorCode::QuorumDiskFull | ErrorCode::TopicFull));
+        let has_no_other_leader =
+            matches!(refusal.error_code(), Some(ErrorCode::QuorumDiskFull | ErrorCode::TopicFull));
         self.reports(refusal) && (has_no_other_leader || attempts >= ATTEMPTS_FOR_TRANSFER)
     }
 }

@@ -256,8 +256,16 @@ struct ChangeArgs {
 }
 
 impl ChangeArgs {
-    const IDS: [&str; 8] =
-        ["partitions", "replicas", "retention", "retention_ms", "retention_bytes", "retention_groups", "retention_min_age", "max_batch_bytes"];
+    const IDS: [&str; 8] = [
+        "partitions",
+        "replicas",
+        "retention",
+        "retention_ms",
+        "retention_bytes",
+        "retention_groups",
+        "retention_min_age",
+        "max_batch_bytes",
+    ];
 }
 
 /// The groups of `--retention-groups`, where an empty text stands for none.

@@ -56,7 +56,9 @@ pub(super) async fn of_named_groups(admin: &Admin, Topic { name, settings, .. }:
     for group in &settings.retention_groups {
         let described = admin.describe_group(group.as_str()).await;
         if described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup)) {
-            output::diagnose(format_args!("note: group {group} does not exist yet, so {name} keeps all records for it"));
+            output::diagnose(format_args!(
+                "note: group {group} does not exist yet, so {name} keeps all records for it"
+            ));
         }
     }
 }

@@ -17,7 +17,12 @@ use crate::groups::{Shard, shard::no_leader};
 pub(crate) type Offsets = BTreeMap<PartitionId, Offset>;
 
 /// The group's oldest unfinished record in each partition in which that is above the log start. Cancel safe.
-pub(crate) async fn ask(node: &LocalNode, group: &str, topic: TopicId, log_starts: &Offsets) -> Result<Offsets, Refusal> {
+pub(crate) async fn ask(
+    node: &LocalNode,
+    group: &str,
+    topic: TopicId,
+    log_starts: &Offsets,
+) -> Result<Offsets, Refusal> {
     // The cluster's first group creates the shards.
     let Ok((_, raft_group)) = shards::locate(node, group) else { return Ok(Offsets::new()) };
     let request = FindFinishedRequest {
@@ -34,7 +39,11 @@ pub(crate) async fn ask(node: &LocalNode, group: &str, topic: TopicId, log_start
         let callee = node.callee(leader).ok_or_else(no_leader)?;
         node.rpc.find_finished(&callee, request).await?
     };
-    Ok(found.offsets.into_iter().map(|(partition, offset)| (PartitionId::new(partition), Offset::new(offset))).collect())
+    Ok(found
+        .offsets
+        .into_iter()
+        .map(|(partition, offset)| (PartitionId::new(partition), Offset::new(offset)))
+        .collect())
 }
 
 /// Responds as the group's coordinator. Cancel safe.

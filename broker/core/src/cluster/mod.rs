@@ -38,8 +38,8 @@
 mod catalog;
 mod catalog_trust;
 pub mod due_times;
-pub(crate) mod finished;
 pub mod erasures;
+pub(crate) mod finished;
 pub mod floor;
 pub mod flush;
 pub(crate) mod healing;

@@ -447,8 +447,7 @@ impl PartitionSet {
         let compacts = cleanup.compacts();
         let keys = if compacts && !key_index { keys } else { Bytes::new() };
         let checked = self.check(&batch, verified.is_some());
-        let checked = checked.and_then(|header| inspect::check_key_digest(&header, &keys).map(|()| header));
-        let mut header = match checked {
+        let mut header = match checked.and_then(|header| inspect::check_key_digest(&header, &keys).map(|()| header)) {
             Ok(header) => header,
             Err(refusal) => return respond(Err(refusal)),
         };

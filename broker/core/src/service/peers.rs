@@ -11,8 +11,8 @@ use busbar_machine::{
 };
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
-    FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, GetStopStateResponse, JoinRequest, JoinResponse,
-    Leaders as LeaderReport, PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest,
+    FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, GetStopStateResponse, JoinRequest,
+    JoinResponse, Leaders as LeaderReport, PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest,
     ProbeManifestResponse, RecordTime, RecordTimes, SurveyQuestion, SurveyRecordsRequest, SurveyRecordsResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, v1};

@@ -116,7 +116,13 @@ impl SealHandler {
 
     /// Whether the topic, or one that it was restored from, has sealed the record with this digest. Cancel safe.
     #[boxed]
-    pub async fn check(&self, context: &RequestContext, topic: TopicId, digest: &[u8], seal: &str) -> Result<bool, Refusal> {
+    pub async fn check(
+        &self,
+        context: &RequestContext,
+        topic: TopicId,
+        digest: &[u8],
+        seal: &str,
+    ) -> Result<bool, Refusal> {
         self.authorizer.require_topic(context, topic, |name| Access::Publish(name)).await?;
         let sealer = self.with_current_catalog(|catalog| Sealer::of(catalog, topic)).await?;
         Ok(sealer.is_some_and(|sealer| sealer.sign(digest).as_bytes().ct_eq(seal.as_bytes()).into()))

@@ -149,6 +149,8 @@ export interface Topic {
   retention_ms: Int | null;
   retention_bytes: Int | null;
   max_batch_bytes: number | null;
+  retention_groups?: string[];
+  retention_min_age_ms?: Int;
   remote?: { local_retention_ms: Int | null; local_retention_bytes: Int | null; upload_within_ms: Int };
   backup_within_ms?: number;
   restoring?: boolean;

@@ -17,8 +17,8 @@ use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, Offset, PartitionId,
     ops::{
-        CheckSealRequest, CheckSealResponse, InspectRecordRequest, InspectRecordResponse, ListScheduledRequest, ListScheduledResponse,
-        PollInspectionsRequest, PollInspectionsResponse, SealRecordRequest, SealRecordResponse,
+        CheckSealRequest, CheckSealResponse, InspectRecordRequest, InspectRecordResponse, ListScheduledRequest,
+        ListScheduledResponse, PollInspectionsRequest, PollInspectionsResponse, SealRecordRequest, SealRecordResponse,
         deliveries_server::{Deliveries, DeliveriesServer},
     },
 };

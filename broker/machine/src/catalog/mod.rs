@@ -110,8 +110,8 @@ pub use topics::{
     ALL_REPLICAS, Backup, Changes, Cleanup, CompanionUpload, Companions, ConfigChange, Deletion, Durability,
     GROUPS_TOPIC, Growth, Link, Linking, MATCH_PATTERNS, MAX_BATCH_BYTES_MIN, NameChange, NewTopic,
     OWNERS_PER_COMMAND_MAX, Ownership, PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig,
-    Rename, RenamedTopics, Role, SealKey, Stated, Tie, TimeConfig, Topic, TopicConfig, TopicKind, Topics, TrashCommand, Trashed,
-    UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
+    Rename, RenamedTopics, Role, SealKey, Stated, Tie, TimeConfig, Topic, TopicConfig, TopicKind, Topics, TrashCommand,
+    Trashed, UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
 };
 pub use users::{EARLIER_TOKENS_MAX, USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};

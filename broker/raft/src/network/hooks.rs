@@ -6,9 +6,9 @@ use busbar_machine::{
 };
 use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest,
-    FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
-    PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, RecordTime,
-    RecordTimes, SurveyRecordsRequest, SurveyRecordsResponse,
+    FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, GetStopStateResponse, JoinRequest,
+    JoinResponse, Leaders, PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse,
+    RecordTime, RecordTimes, SurveyRecordsRequest, SurveyRecordsResponse,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
 use bytes::Bytes;

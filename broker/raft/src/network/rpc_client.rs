@@ -19,11 +19,11 @@ use busbar_macros::boxed;
 use busbar_peer::{
     CallQueueRequest, Checkpoint, DescribeReplicasCall, DescribeSeedRequest, DescribeSeedResponse,
     DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse, DropFormerRequest,
-    FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets, ForwardCommandRequest, GetStopStateRequest,
-    GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
-    PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest, ProbeManifestResponse, ReadIndexRequest,
-    ReadRecordTimesRequest, RecordTime, RecordTimes, ResetGroupCall, SurveyRecordsRequest, SurveyRecordsResponse,
-    TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
+    FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, FindFinishedRequest, FinishedOffsets,
+    ForwardCommandRequest, GetStopStateRequest, GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse,
+    ListGroupsCall, LocateRequest, LocateResponse, PrepareErasureRequest, PrepareErasureResponse, ProbeManifestRequest,
+    ProbeManifestResponse, ReadIndexRequest, ReadRecordTimesRequest, RecordTime, RecordTimes, ResetGroupCall,
+    SurveyRecordsRequest, SurveyRecordsResponse, TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal,
@@ -451,7 +451,11 @@ impl RpcClient {
 
     /// Asks how far a group whose shard `callee` leads has finished some partitions.
     #[boxed]
-    pub async fn find_finished(&self, callee: &Callee, request: FindFinishedRequest) -> Result<FinishedOffsets, Refusal> {
+    pub async fn find_finished(
+        &self,
+        callee: &Callee,
+        request: FindFinishedRequest,
+    ) -> Result<FinishedOffsets, Refusal> {
         let mut client = self.peer(Purpose::Groups, &callee.peer_address)?;
         callee.call(client.find_finished(FindFinishedRequest { hello: self.hello_to(callee), ..request })).await
     }

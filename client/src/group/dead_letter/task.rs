@@ -168,7 +168,12 @@ impl DlqTask {
     }
 
     /// Adds the proof that a replay needs once retention has deleted the finished original, if the topic does that.
-    async fn add_seal(&self, owned: &AssignedPartition, offset: Offset, letter: &mut Record) -> Result<(), ClientError> {
+    async fn add_seal(
+        &self,
+        owned: &AssignedPartition,
+        offset: Offset,
+        letter: &mut Record,
+    ) -> Result<(), ClientError> {
         let Some(topic) = owned.topic_if_sealed() else { return Ok(()) };
         let leader = Leader::new(self.member.cluster.clone(), topic.clone(), owned.claim.partition);
         let mut request = SealRecordRequest::default();

@@ -50,6 +50,7 @@ use super::{
     stored_offsets::Tracker,
 };
 use crate::{
+    cluster::watch::TopicWatch,
     consumer::{ConsumedRecord, Core, FetchedBatch, LogStart, opening::AssignmentEpoch},
     error::ConsumeError,
 };

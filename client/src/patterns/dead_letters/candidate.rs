@@ -8,9 +8,7 @@ use busbar_delivery::{
 };
 use twox_hash::XxHash3_128;
 
-use super::{
-    record::{DeadLetterRecord, Origin},
-};
+use super::record::{DeadLetterRecord, Origin};
 use crate::patterns::resumable::partition_among;
 
 /// Keys are routed by a hash of 31 bits, so a key's partition among this many is that hash.

@@ -15,7 +15,7 @@ use super::{candidate::Position, journal::LetterState, outdated::Checked, topic_
 use crate::{consumer::ConsumedRecord, record::Record};
 
 /// The prefix of every metadata header.
-pub(super) const HEADER_PREFIX: &str = "busbar-dlq-";
+const HEADER_PREFIX: &str = "busbar-dlq-";
 /// The header of a record in a replay topic whose origin is compacted, and of a journal entry for a compacted topic.
 /// It holds a [`Checked`].
 pub(super) const CHECKED_HEADER: &str = "busbar-dlq-checked";

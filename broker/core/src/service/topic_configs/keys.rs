@@ -1,11 +1,12 @@
 //! Kafka's topic configs: the type and the default of each, and what Busbar does with it.
 
 use busbar_machine::catalog::{Backup, Durability, MATCH_PATTERNS, TopicConfig, UPLOAD_WITHIN_MS_MIN};
+use busbar_proto::topic_configs::RETENTION_MIN_AGE_MS_DEFAULT;
 pub use busbar_proto::topic_configs::{
     BACKUP, DELETE_RETENTION_MS, HISTORY_TRUNCATED, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
-    MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS, TIMERS, UPLOAD_WITHIN_MS,
+    MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MIN_AGE_MS, RETENTION_MS, TIMERS,
+    UPLOAD_WITHIN_MS,
 };
-use busbar_proto::topic_configs::RETENTION_MIN_AGE_MS_DEFAULT;
 
 use crate::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
 

@@ -90,7 +90,7 @@ export function remoteConfigs(values, initial, isTiered) {
   return configs;
 }
 
-/** The body of a change of configs. @param {Record<string, bigint | boolean>} configs */
+/** The body of a change of configs. @param {Record<string, bigint | boolean | string>} configs */
 export function configChanges(configs) {
   const entries = Object.entries(configs);
   return {

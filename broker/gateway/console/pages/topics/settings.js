@@ -15,10 +15,17 @@ import { configChanges, remoteConfigs, remoteFields, remoteValues } from "./remo
 /**
  * @import { FlowGroup, Topic } from "../../api/types.js"
  * @typedef {{ retention: string, retentionBytes: string }} Limits
+ * @typedef {{ groups: string, minAge: string }} NamedGroups
  */
 
 /** What a topic keeps, in a few words. @param {Topic} topic */
-export function retention({ retention_ms: ms, retention_bytes: size, cleanup }) {
+export function retention({ retention_ms: ms, retention_bytes: size, retention_groups: groups, cleanup }) {
+  if (groups) {
+    const until = `until finished by ${groups.map(visible).join(" and ")}`;
+    return [until, ms && `at most ${exactDuration(ms)}`, size && `full at ${exactBytes(size)}`]
+      .filter(Boolean)
+      .join(", ");
+  }
   const limits = [cleanup !== "delete" && "compacted", ms && exactDuration(ms), size && exactBytes(size)];
   return limits.filter(Boolean).join(", ") || "forever";
 }
@@ -32,6 +39,8 @@ export function openCreateTopic() {
     cleanup: "delete",
     retention: "",
     retentionBytes: "",
+    groups: "",
+    minAge: "",
     ...remoteValues(),
   };
   let hasKeyIndex = false;
@@ -52,6 +61,7 @@ export function openCreateTopic() {
     ),
     !isStore && storageFields(values, hasKeyIndex, (checked) => (hasKeyIndex = checked)),
     cleanup() !== "compact" && limitFields(values, hasKeyIndex ? "No limit" : "Default; 0 for no limit"),
+    isTiered() && groupFields(values),
     remoteFields(values, isTiered()),
   ];
   const run = async () => {
@@ -67,6 +77,7 @@ export function openCreateTopic() {
       // An empty field takes the cluster's default, and 0 is no limit.
       retention_ms: values.retention.trim() ? ms : undefined,
       retention_bytes: values.retentionBytes.trim() ? size : undefined,
+      ...(isTiered() && values.groups.trim() ? parseGroups(values) : {}),
       configs: Object.keys(set).length > 0 ? set : undefined,
     });
     toast(`Created the topic ${name}.`);
@@ -115,6 +126,8 @@ function currentValues(topic) {
     partitions: String(topic.partitions),
     retention: topic.retention_ms ? exactDuration(topic.retention_ms) : "",
     retentionBytes: topic.retention_bytes ? exactBytes(topic.retention_bytes) : "",
+    groups: topic.retention_groups?.join(", ") ?? "",
+    minAge: topic.retention_groups ? (topic.retention_min_age_ms ? exactDuration(topic.retention_min_age_ms) : "0") : "",
     batch: topic.max_batch_bytes ? exactBytes(topic.max_batch_bytes) : "",
     ...remoteValues(topic),
   };
@@ -158,6 +171,7 @@ export function openChangeTopic(topic, onChanged) {
         labelled("Largest batch", input(values, "batch", { placeholder: "1MiB" })),
       ),
       topic.cleanup !== "compact" && limitFields(values),
+      isTiered && groupFields(values),
       remoteFields(values, isTiered, topic),
       risks && [
         notice("warning", risks),
@@ -175,8 +189,9 @@ export function openChangeTopic(topic, onChanged) {
     const { ms, size } = parseLimits(values);
     const acceptedStep = hasLoss() && step;
     const configs = remoteConfigs(values, initial, isTiered);
+    if (isChanged("groups") || isChanged("minAge")) Object.assign(configs, groupConfigs(values));
     if (Object.keys(configs).length > 0) {
-      // In the same step, because the local retention must be within the retention.
+      // In the same step, because the local retention must be within it, and the groups decide what a size does.
       if (isChanged("retention")) configs["retention.ms"] = ms;
       if (isChanged("retentionBytes")) configs["retention.bytes"] = size;
       step = "configs";
@@ -245,6 +260,36 @@ function limitFields(values, placeholder = "No limit") {
   );
 }
 
+/** @param {NamedGroups} values */
+function groupFields(values) {
+  return h(
+    "div.fields",
+    labelled(
+      "Keep until finished by",
+      input(values, "groups", { placeholder: "No group" }),
+      "Groups, separated by commas. The size then refuses publishes.",
+    ),
+    values.groups.trim() && labelled("Minimum age", input(values, "minAge", { placeholder: "1d" })),
+  );
+}
+
+/** @param {NamedGroups} values */
+function parseGroups({ groups, minAge }) {
+  const names = groups.split(",").map((name) => name.trim());
+  const minAgeMs = /^\s*0?\s*$/.test(minAge) ? 0n : parseDuration(minAge);
+  return { retention_groups: names.filter(Boolean), retention_min_age_ms: minAge.trim() ? minAgeMs : undefined };
+}
+
+/** As configs, where the number 0 resets one. @param {NamedGroups} values */
+function groupConfigs(values) {
+  const { retention_groups: groups, retention_min_age_ms: minAgeMs } = parseGroups(values);
+  const isOn = groups.length > 0;
+  return {
+    "busbar.retention.groups": isOn ? groups.join(",") : 0n,
+    "busbar.retention.min.age.ms": isOn && minAgeMs !== undefined ? String(minAgeMs) : 0n,
+  };
+}
+
 /** 0 is no limit. @param {Limits} values */
 function parseLimits({ retention: time, retentionBytes: size }) {
   return { ms: /^\s*0?\s*$/.test(time) ? 0n : parseDuration(time), size: parseBytes(size.trim() || "0") };
@@ -252,7 +297,7 @@ function parseLimits({ retention: time, retentionBytes: size }) {
 
 /**
  * @param {Topic} topic
- * @param {Limits & { partitions: string, remote: string, backup: string }} values
+ * @param {Limits & NamedGroups & { partitions: string, remote: string, backup: string }} values
  */
 function irreversibleEffects(topic, values) {
   /** @type {(parse: (text: string) => bigint, text: string, old: Topic["retention_ms"]) => boolean} */
@@ -265,9 +310,14 @@ function irreversibleEffects(topic, values) {
   };
   const deletes =
     isLower(parseDuration, values.retention, topic.retention_ms) ||
-    isLower(parseBytes, values.retentionBytes, topic.retention_bytes);
+    // With named groups, a size deletes nothing.
+    (!values.groups.trim() &&
+      isLower(parseBytes, values.retentionBytes, topic.retention_groups ? null : topic.retention_bytes));
   return [
     deletes && "Records beyond the lower retention limit will be deleted, also those that no group has read.",
+    values.groups.trim() &&
+      !topic.retention_groups &&
+      "Records that the named groups have finished will be deleted, also if other groups have not read them.",
     Number(values.partitions) > topic.partitions &&
       "Keys will move to other partitions, so a key's new records may be read before its old ones.",
     values.remote === "off" &&

@@ -6,8 +6,8 @@
 mod changes;
 mod companions;
 mod config;
-mod group_retention;
 mod erased;
+mod group_retention;
 mod key_index;
 mod leftovers;
 mod ownership;
