@@ -41,6 +41,7 @@ mod group_control;
 mod group_offsets;
 mod group_progress;
 mod group_replay;
+mod group_retention;
 mod groups;
 mod groups_cli;
 mod groups_consumers;

@@ -248,6 +248,14 @@ fn an_operator_loses_no_record_and_stops_no_work() {
 
 #[test]
 #[ignore = "needs an optimised build"]
+fn a_retention_that_follows_groups_deletes_only_finished_jobs() {
+    let output = simulate("--seed 1 --nodes 3 --seconds 60 --operator finish --upgrade=false --json");
+    let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");
+    assert!(summary["operations"]["deleted-finished-jobs"].as_u64() > Some(0), "{output}");
+}
+
+#[test]
+#[ignore = "needs an optimised build"]
 fn renames_and_undeletes_under_faults_lose_and_repeat_nothing() {
     let output = simulate("--seed 2 --nodes 3 --seconds 30 --operator rename,undelete --upgrade=false --json");
     let summary: Value = serde_json::from_str(&output).expect("a summary is JSON");

@@ -35,7 +35,7 @@ pub(crate) mod retention_hold;
 pub mod sequencer;
 pub mod set;
 mod settings;
-pub(crate) mod size_limit;
+pub mod size_limit;
 #[cfg(test)]
 mod tests;
 mod times;

@@ -21,15 +21,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How full a partition is. Only its leader keeps this up to date.
 #[derive(Default)]
-pub(crate) struct Fill {
+pub struct Fill {
     local: tokio::sync::Mutex<Option<Estimate>>,
     in_bucket: Mutex<InBucket>,
 }
 
 /// The retained records that are only in the bucket.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct InBucket {
-    pub(crate) bytes: u64,
+pub struct InBucket {
+    /// Their size, to a block.
+    pub bytes: u64,
     pub(crate) min_age_ms: u64,
     /// All records below this offset are older than `min_age_ms`.
     pub(crate) aged_below: Offset,
@@ -46,7 +47,8 @@ struct Estimate {
 }
 
 impl Fill {
-    pub(crate) fn in_bucket(&self) -> InBucket {
+    /// The last measurement of the bucket.
+    pub fn in_bucket(&self) -> InBucket {
         *self.in_bucket.lock()
     }
 

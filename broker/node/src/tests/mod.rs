@@ -9,6 +9,7 @@ mod erased_replicas;
 mod feature_level;
 mod group_init;
 mod group_offsets;
+mod group_retention;
 mod handover;
 mod healing;
 mod in_sync;

@@ -68,7 +68,8 @@ pub struct PartitionLog {
     marker_searches: MarkerSearches,
     pub(super) stable_history: StableHistory,
     pub(super) readable_end: ReadableEnd,
-    pub(crate) fill: Fill,
+    /// How full the partition is, if its topic refuses publishes at a size.
+    pub fill: Fill,
 }
 
 enum Layout {

@@ -5,6 +5,7 @@
 //! | `model` | what must become of each record (pure) |
 //! | `producer`, `member` | the applications, which restart after any error |
 //! | `operator`, `of_groups`, `of_names`, `of_topics` | the actions, which run the steps of the real commands |
+//! | `of_jobs` | that a retention which follows groups deletes no unfinished record |
 //! | `key_index` | that the index of one topic agrees with its log, whatever has happened to the topic |
 //! | `final_check` | that work goes on after the faults, and the verdict |
 
@@ -13,6 +14,7 @@ mod key_index;
 mod member;
 mod model;
 mod of_groups;
+mod of_jobs;
 mod of_names;
 mod of_topics;
 mod operator;
@@ -63,6 +65,7 @@ pub struct Operations {
 #[derive(Default)]
 struct Shared {
     model: Model,
+    jobs: of_jobs::Jobs,
     topics: Vec<Topic>,
     /// The latest log of each name that was ever used.
     logs: BTreeMap<String, Log>,

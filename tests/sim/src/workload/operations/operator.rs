@@ -35,6 +35,8 @@ pub enum Action {
     Trim,
     /// Set or remove a short retention time
     Retention,
+    /// Publish and work off jobs in a topic that deletes what its groups have finished
+    Finish,
     /// Give a topic a storage quota in which its retention fits, and publish more than the quota
     Quota,
     /// Reset a group to the start, the end or a time
@@ -82,6 +84,7 @@ impl Operator {
         loop {
             sleep(rng.ms(PAUSE_MS)).await;
             if self.operations.is_calm() {
+                self.insist("check the jobs", || self.check_jobs()).await;
                 return self.release_groups().await;
             }
             let action = *rng.pick(&actions);
@@ -99,6 +102,7 @@ impl Operator {
                 Action::Copy => self.copy(topic, &mut rng).await,
                 Action::Trim => self.trim(topic, &mut rng).await,
                 Action::Retention => self.set_retention(topic, &mut rng).await,
+                Action::Finish => self.finish_jobs(&mut rng).await,
                 Action::Quota => self.set_quota(topic).await,
                 Action::Reset => self.reset(topic, group, &mut rng).await,
                 Action::Pause => self.pause(group, &mut rng).await,
