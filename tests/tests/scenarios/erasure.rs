@@ -469,5 +469,9 @@ async fn erased_records_leave_every_protocol_file_and_object() -> anyhow::Result
     check_receipt(&busbar.run(&["erase", "--receipt", &id, "-o", "json"]).await?.success()?.json()?, "orders")?;
     assert_eq!(served(&cluster, &client).await?, others);
     assert_eq!(get(&cluster, "/v1/erasures?topic=orders").await?["total"], 2);
+
+    let logs = [cluster.node(1)?.log(), cluster.node(2)?.log()].concat();
+    let audited = format!(r#"action="topic.erase" resource="orders" result="ok" changes="keys: 2; erasure: {id}""#);
+    assert!(logs.contains(&audited), "{logs}");
     cluster.finish().await
 }

@@ -458,6 +458,30 @@ async fn a_node_that_is_down_is_named_and_a_late_dead_letter_goes_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undecodable_batch_goes_only_whole_and_the_receipt_has_that_command() {
+    let (node, site) = Site::start(1, TopicConfig::default()).await;
+    let mut undecodable = batch_of(&["a=1", "b=2", "c=3"], &[], 1_000).to_vec();
+    undecodable[batch::HEADER_BYTES..].fill(0xff);
+    // Setting the flag renews the checksum, so the broker accepts the batch.
+    let is_transactional = false;
+    batch::set_transactional(&mut undecodable, is_transactional);
+    site.store(TOPIC, 0, undecodable.into()).await;
+    site.put(TOPIC, 0, &["a=4", "b=5"]).await;
+
+    let refusal = site.ask(&by_offset(TOPIC, 0, &[1])).await.unwrap_err();
+    assert!(refusal.message.contains("`--partition 0 --offset 0-2`"), "{refusal}");
+
+    let id = site.ask(&by_key(TOPIC, &["a"])).await.unwrap().id;
+    let stuck = site.receipt(id, |receipt| receipt.needs_operator).await;
+    assert!(!stuck.is_complete);
+    assert!(stuck.notes[0].message.contains("`busbar erase t --partition 0 --offset 0-2`"), "{stuck:?}");
+
+    site.erase(&by_offset(TOPIC, 0, &[0, 1, 2])).await;
+    assert_eq!(site.read(TOPIC, 0).await, "4:b=5");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_retry_continues_its_erasure_and_no_other() {
     let (node, site) = Site::start(1, TopicConfig::default()).await;
     site.create("u", OTHER, 1, TopicConfig::default()).await;

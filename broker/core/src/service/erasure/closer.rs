@@ -131,7 +131,7 @@ impl Progress {
 
         self.retry_at = deadline_after(RETRY_DELAY);
         if timer_now() >= *self.warn_at.get_or_insert_with(|| deadline_after(WARNING_INTERVAL)) {
-            tracing::warn!(erasure = id, %refusal, "an erasure stays open, because its copies can't be searched or added");
+            tracing::warn!(erasure = id, %refusal, "an erasure stays open: its late copies can't be found or added");
             self.warn_at = Some(deadline_after(WARNING_INTERVAL));
         }
     }

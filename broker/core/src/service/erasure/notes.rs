@@ -160,8 +160,8 @@ pub(super) fn of_limits(node: &LocalNode, catalog: &Catalog, erasure: &Erasure, 
         hashes.until_ms = erasure.closed_ms.map(|closed_ms| closed_ms.saturating_add(ERASURE_RULE_MS));
         notes.push(hashes);
     }
-    let message = "a batch keeps its offsets, times and producer; with an idempotency key, that producer is a hash of the \
-                   key, which a partition remembers for 7 days";
+    let message = "a batch keeps its offsets, times and producer; with an idempotency key, that producer is a hash of \
+                   the key, which a partition remembers for 7 days";
     notes.push(note(STAYS, "", message));
     if node.config.remote.url.is_some() {
         let message = "older backups of the groups' state have the reasons for giving up, which may quote a record";

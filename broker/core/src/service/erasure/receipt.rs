@@ -159,7 +159,8 @@ impl Writer<'_> {
 
             let problem = match (kind, &range) {
                 (RemainderKind::Batch, Some(range)) => format!(
-                    "has a batch that can't be thinned; `busbar erase {name} --partition {} --offset {}-{}` erases all of it",
+                    "has a batch that can't be thinned; `busbar erase {name} --partition {} --offset {}-{}` erases \
+                     all of it",
                     range.partition,
                     range.start,
                     range.end.saturating_sub(1)
