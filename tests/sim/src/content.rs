@@ -3,17 +3,18 @@
 //! Invariant: a reader of a partition gets exactly the batches that a scan of the whole log finds for it. In a shared
 //! group the reader goes through the section index, and the scan does not.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_broker::partition::{Replica, reader::PinPlan};
 use busbar_machine::{
-    partition::{EntryHead, Section, SetHead},
+    partition::{EntryHead, Section, SetHead, records::OpenBatch},
     remote::RemoteState,
 };
 use busbar_proto::{
     LogIndex, Offset,
-    batch::{self, BatchError},
+    batch::{self, BatchError, BatchHeader},
+    limits::RECORDS_BYTES_MAX,
 };
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
@@ -35,22 +36,37 @@ const COMMIT_NOTICE_LIMIT: Duration = Duration::from_secs(5);
 /// What a replica holds: the last offset of each batch, and a hash over its bytes.
 pub type Content = Vec<(u64, u64)>;
 
+/// By the number of a partition, the highest log start of its replicas.
+#[derive(Clone, Default)]
+pub struct LogStarts(BTreeMap<u32, Offset>);
+
+impl LogStarts {
+    /// Adds one node's replicas.
+    pub fn add(&mut self, replicas: &[Arc<Replica>]) {
+        for replica in replicas {
+            let start = self.0.entry(number_of(replica)).or_default();
+            *start = replica.bounds().0.max(*start);
+        }
+    }
+}
+
 /// Reads the content of all replicas of a node that are not compacted. Must run as a task of that node.
 ///
 /// # Errors
 /// A replica cannot read its log, or a reader and the log disagree.
-pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32, Content)>, String> {
+pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>, starts: LogStarts) -> Result<Vec<(u32, Content)>, String> {
     let mut held = Vec::new();
     for replica in replicas.into_iter().filter(|replica| !is_compacted(replica) && !is_of_probe(replica)) {
         let partition = number_of(&replica);
+        let kept_from = starts.0.get(&partition).copied().unwrap_or_default();
         let content = loop {
             let remote = replica.remote_only();
             let end = replica.bounds().1;
             let known = replica.read_state(|state| state.remote());
             let content = async {
-                let content = read(&replica, remote.start, remote.end, false).await;
+                let content = read(&replica, remote.start..remote.end, kept_from, false).await;
                 let mut content = content.context("a reader of the bucket")?;
-                content.extend(checked(&replica, remote.end, end).await?);
+                content.extend(checked(&replica, remote.end..end, kept_from).await?);
                 anyhow::Ok(content)
             };
             let content = content.await;
@@ -89,7 +105,7 @@ pub async fn read_damaged(node: u64, replicas: Vec<Arc<Replica>>) -> Result<(), 
         let start = replica.remote_only().end;
         let end = replica.bounds().1;
         let pins = (node + u64::from(number_of(&replica))).is_multiple_of(2);
-        let reading = read(&replica, start, end, pins);
+        let reading = read(&replica, start..end, Offset::ZERO, pins);
         if let Ok(Err(error)) = tokio::time::timeout(DAMAGED_READ_LIMIT, reading).await
             && error.is::<BatchError>()
         {
@@ -119,11 +135,12 @@ pub fn compare(held: &[(u32, Content)]) -> Result<(), String> {
 }
 
 /// The batches between two offsets. Clients can't see what is wrong with a replica that does not lead.
-async fn checked(replica: &Arc<Replica>, start: Offset, end: Offset) -> anyhow::Result<Content> {
-    let scanned = scan(replica, start, end).await.context("its log can't be scanned")?;
+async fn checked(replica: &Arc<Replica>, offsets: Range<Offset>, kept_from: Offset) -> anyhow::Result<Content> {
+    let Range { start, end } = offsets;
+    let scanned = scan(replica, start..end, kept_from).await.context("its log can't be scanned")?;
     let step = (end.distance_from(start) / (SEEKS + 1)).max(1);
     for from in (start.get()..end.get()).step_by(step as usize) {
-        let read = read(replica, Offset::new(from), end, from.is_multiple_of(2)).await;
+        let read = read(replica, Offset::new(from)..end, kept_from, from.is_multiple_of(2)).await;
         let read = read.with_context(|| format!("a reader from {from}"))?;
         let wanted = &scanned[scanned.partition_point(|(last, _)| *last < from)..];
         let differing = read.iter().zip(wanted).find(|(read, wanted)| read != wanted);
@@ -133,7 +150,8 @@ async fn checked(replica: &Arc<Replica>, start: Offset, end: Offset) -> anyhow::
 }
 
 /// Reads and verifies the batches. A reader that `pins` gets them as a plaintext Kafka connection does.
-async fn read(replica: &Arc<Replica>, from: Offset, end: Offset, pins: bool) -> anyhow::Result<Content> {
+async fn read(replica: &Arc<Replica>, offsets: Range<Offset>, kept_from: Offset, pins: bool) -> anyhow::Result<Content> {
+    let Range { start: from, end } = offsets;
     if from == end {
         return Ok(Vec::new());
     }
@@ -155,7 +173,9 @@ async fn read(replica: &Arc<Replica>, from: Offset, end: Offset, pins: bool) -> 
             for batch in batch::split(run) {
                 let (header, bytes) = batch?;
                 batch::verify_stored(&bytes)?;
-                found.extend((header.base_offset < end).then(|| hashed(header.next_offset(), &bytes)));
+                if header.base_offset < end {
+                    found.push((header.next_offset().get() - 1, hash(&bytes, kept_from)?));
+                }
             }
         }
         ensure!(reader.next_offset() > before, "it is stuck at {before}");
@@ -163,8 +183,9 @@ async fn read(replica: &Arc<Replica>, from: Offset, end: Offset, pins: bool) -> 
     Ok(found)
 }
 
-/// Finds the partition's batches by reading every entry, and checks that they have all offsets from `start` to `end`.
-async fn scan(replica: &Replica, start: Offset, end: Offset) -> anyhow::Result<Content> {
+/// Finds the partition's batches by reading every entry, and checks that they have all these offsets.
+async fn scan(replica: &Replica, offsets: Range<Offset>, kept_from: Offset) -> anyhow::Result<Content> {
+    let Range { start, end } = offsets;
     let group = replica.group();
     let mut found = Vec::new();
     let mut next = start;
@@ -185,7 +206,7 @@ async fn scan(replica: &Replica, start: Offset, end: Offset) -> anyhow::Result<C
                     let is_next = batch.base_offset.max(start) == next && !batch.is_compacted();
                     ensure!(is_next, "offset {next} is missing: entry {} has {batch:?}", entry.index);
                     next = batch.next_offset();
-                    found.push(hashed(next, &bytes));
+                    found.push((next.get() - 1, hash(&bytes, kept_from)?));
                 }
             }
         }
@@ -208,6 +229,50 @@ fn own_part(replica: &Replica, head: &[u8], body: Bytes) -> anyhow::Result<Optio
     Ok(Some((section.head.clone(), body)))
 }
 
-fn hashed(next_offset: Offset, batch: &[u8]) -> (u64, u64) {
-    (next_offset.get() - 1, XxHash3_128::oneshot(batch) as u64)
+/// A hash over a batch's bytes, without its records below `kept_from`. A trim can end inside a batch, and each replica
+/// and the bucket erase the deleted records at their own time.
+fn hash(batch: &Bytes, kept_from: Offset) -> anyhow::Result<u64> {
+    if BatchHeader::parse(batch)?.base_offset >= kept_from {
+        return Ok(XxHash3_128::oneshot(batch) as u64);
+    }
+
+    let open = OpenBatch::new(batch.clone(), RECORDS_BYTES_MAX)?;
+    let kept = open.thinned(|record| record.offset >= kept_from).context("a batch can't be compressed")?;
+    Ok(XxHash3_128::oneshot(&kept) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::batch::{BatchBuilder, BatchOptions, Compression, NO_HEADERS, ProducerState};
+
+    use super::*;
+
+    /// A batch from offset 3 on, without its records below `erased_below`.
+    fn stored(values: [&str; 3], erased_below: u64) -> Bytes {
+        let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::Lz4, max_bytes: 1 << 20 });
+        for value in values {
+            builder.push(1, None, Some(value.as_bytes()), NO_HEADERS).unwrap();
+        }
+        let mut bytes = builder.build(ProducerState::NONE).to_vec();
+        batch::stamp(&mut bytes, Offset::new(3), 1);
+
+        let open = OpenBatch::new(bytes.into(), RECORDS_BYTES_MAX).unwrap();
+        open.thinned(|record| record.offset.get() >= erased_below).unwrap()
+    }
+
+    #[test]
+    fn replicas_may_differ_only_in_deleted_records() {
+        let whole = stored(["a", "b", "c"], 0);
+        let cases = [
+            (stored(["a", "b", "c"], 4), 4, true),
+            (stored(["a", "b", "c"], 4), 5, true),
+            (stored(["a", "b", "c"], 4), 3, false),
+            (stored(["a", "b", "c"], 5), 4, false),
+            (stored(["a", "b", "x"], 4), 4, false),
+        ];
+        for (case, (other, kept_from, is_same)) in cases.into_iter().enumerate() {
+            let kept_from = Offset::new(kept_from);
+            assert_eq!(hash(&other, kept_from).unwrap() == hash(&whole, kept_from).unwrap(), is_same, "case {case}");
+        }
+    }
 }

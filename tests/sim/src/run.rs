@@ -419,11 +419,16 @@ impl Run {
 
     /// Each node reads its own replicas.
     fn read_replicas(&mut self, is_last: bool) -> Result<(), Failure> {
+        let mut starts = content::LogStarts::default();
+        for node in self.world.machines.iter().filter_map(Machine::node) {
+            starts.add(&node.broker().partitions());
+        }
+
         let mut readings = Vec::new();
         for machine in &self.world.machines {
             let Some(node) = machine.node() else { continue };
             let id = node.id().get();
-            let reading = machine.spawn(content::read_own(id, node.broker().partitions()));
+            let reading = machine.spawn(content::read_own(id, node.broker().partitions(), starts.clone()));
             readings.extend(reading.map(|reading| (id, reading)));
         }
         self.until(HEAL_LIMIT, "every replica is read", |_| readings.iter().all(|(_, reading)| reading.is_finished()))?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use busbar_proto::{GroupId, Offset, PartitionId};
 
 use super::{Invariant, NodeView};
-use crate::os;
+use crate::{os, workload::is_of_reminders};
 
 /// Less than any run leaves its readers, because nodes are observed only at intervals.
 const READ_TIME: Duration = Duration::from_millis(700);
@@ -33,6 +33,10 @@ impl Invariant for RetentionWaits {
                 continue;
             }
             let oldest = replica.read_state(|state| state.open_transactions().next().map(|open| open.first_offset));
+            // Only trims delete reminders. A trim stops at an open transaction, but leaves readers no time.
+            if is_of_reminders(replica) {
+                known.held.clear();
+            }
             known.held.extend(oldest.map(|offset| (offset, now)));
             known.held.retain(|_, at| now < *at + READ_TIME);
             if let Some((offset, at)) = known.held.range(..log_start).next() {

@@ -99,6 +99,11 @@ pub fn is_of_states(replica: &Replica) -> bool {
     (STATES.number..JOBS.number).contains(&number_of(replica))
 }
 
+/// Whether the replica belongs to the topic of scheduled records that is trimmed.
+pub fn is_of_reminders(replica: &Replica) -> bool {
+    (REMINDERS.number..TIMERS.number).contains(&number_of(replica))
+}
+
 /// Whether the partition with this number belongs to the queue, or has a key index or scheduled records. Its records
 /// are not in the history.
 pub fn has_own_oracle(number: u32) -> bool {
