@@ -54,7 +54,11 @@ impl LogStarts {
 ///
 /// # Errors
 /// A replica cannot read its log, or a reader and the log disagree.
-pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>, starts: LogStarts) -> Result<Vec<(u32, Content)>, String> {
+pub async fn read_own(
+    node: u64,
+    replicas: Vec<Arc<Replica>>,
+    starts: LogStarts,
+) -> Result<Vec<(u32, Content)>, String> {
     let mut held = Vec::new();
     for replica in replicas.into_iter().filter(|replica| !is_compacted(replica) && !is_of_probe(replica)) {
         let partition = number_of(&replica);
@@ -150,7 +154,12 @@ async fn checked(replica: &Arc<Replica>, offsets: Range<Offset>, kept_from: Offs
 }
 
 /// Reads and verifies the batches. A reader that `pins` gets them as a plaintext Kafka connection does.
-async fn read(replica: &Arc<Replica>, offsets: Range<Offset>, kept_from: Offset, pins: bool) -> anyhow::Result<Content> {
+async fn read(
+    replica: &Arc<Replica>,
+    offsets: Range<Offset>,
+    kept_from: Offset,
+    pins: bool,
+) -> anyhow::Result<Content> {
     let Range { start: from, end } = offsets;
     if from == end {
         return Ok(Vec::new());

@@ -1,7 +1,8 @@
 //! What must hold for the bucket after each of its changes.
 //!
 //! - A Raft group's newest manifest is complete, and restores a prefix of each partition. A record counts as read when it
-//!   first appears, so the history's checker finds one that is wrong, missing or aborted. Later copies must be equal.
+//!   first appears, so the history's checker finds one that is wrong, missing or aborted. Later copies must be equal,
+//!   apart from the records that a trim has deleted.
 //! - Each retained record that a replica lacks, or takes for uploaded, is in that manifest.
 //! - No fault of a run loses committed history, so no node meets another history, and no manifest is set aside.
 
@@ -186,8 +187,9 @@ impl Audit {
             }
             known.batches.retain(|batch| batch.end > offsets.start);
             let common = known.batches.partition_point(|batch| batch.end <= offsets.end);
-            if let Some(at) = (0..common).find(|at| batches.get(*at).map(|it| it.hash) != Some(known.batches[*at].hash))
-            {
+            let is_kept =
+                |at: usize| batches.get(at).is_some_and(|it| it.is_copy_of(&known.batches[at], offsets.start));
+            if let Some(at) = (0..common).find(|at| !is_kept(*at)) {
                 anyhow::bail!("the batch of {key} that ends at {} has changed or gone", known.batches[at].end);
             }
             let added = &batches[common..];

@@ -24,7 +24,20 @@ pub struct Batch {
     pub records: Vec<RecordView>,
     pub(super) stamped_ms: i64,
     pub(super) bytes: u64,
-    pub(super) hash: u128,
+    hash: u128,
+}
+
+impl Batch {
+    /// Whether it equals the `earlier` batch, or lacks only records below the `log_start` that lies inside that batch.
+    pub(super) fn is_copy_of(&self, earlier: &Self, log_start: Offset) -> bool {
+        if earlier.records.first().is_none_or(|first| first.offset >= log_start) {
+            return self.hash == earlier.hash;
+        }
+
+        let is_retained = |record: &&RecordView| record.offset >= log_start;
+        let retained = self.records.iter().filter(is_retained);
+        self.end == earlier.end && retained.eq(earlier.records.iter().filter(is_retained))
+    }
 }
 
 /// What a manifest restores.

@@ -55,7 +55,8 @@ pub use self::{
     sends::value_in,
     states::{check_restored_states, check_states},
     topics::{
-        KEYED, SHADOW, SPLIT, STATES, TOPIC, Target, has_own_oracle, is_main, is_of_probe, is_of_reminders, is_of_states, number_of,
+        KEYED, SHADOW, SPLIT, STATES, TOPIC, Target, has_own_oracle, is_main, is_of_probe, is_of_reminders,
+        is_of_states, number_of,
     },
     transactions::{TransactionLog, note_processed},
 };
