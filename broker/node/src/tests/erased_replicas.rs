@@ -31,10 +31,8 @@ fn piece_of(rule: PartitionRule) -> ErasurePiece {
 }
 
 async fn submit(broker: &Broker, command: ErasureCommand) {
-    eventually("the catalog has the command", async || {
-        broker.catalog().submit(Command::Erasure(command.clone())).await.ok()
-    })
-    .await;
+    let attempt = async || broker.catalog().submit(Command::Erasure(command.clone())).await.ok().map(drop);
+    eventually("the catalog has the command", attempt).await;
 }
 
 async fn add(broker: &Broker, is_quiet: bool, piece: ErasurePiece) {
