@@ -69,6 +69,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "pages/topics/clients.js",
     "pages/topics/configs.js",
     "pages/topics/list.js",
+    "pages/topics/named-groups.js",
     "pages/topics/partitions.js",
     "pages/topics/remote.js",
     "pages/topics/rename.js",

@@ -181,9 +181,11 @@ async fn a_size_limit_refuses_publishes_until_records_are_finished() {
     };
     let limited = "retention_groups: [g], retention_min_age: 0ms, retention_bytes: 20KiB";
     let local = World::start(&format!("{{{limited}}}"), check_often).await;
+    // So many partitions share Raft groups.
+    let shared = World::start(&format!("{{{limited}, partitions: 9}}"), check_often).await;
     let tiered = World::start(&format!("{{{limited}, remote: true, local_retention: 1ms}}"), with_bucket).await;
 
-    for world in [local, tiered] {
+    for world in [local, shared, tiered] {
         world.publish(1).await;
         let (stored, refusal) = world.fill().await;
         assert_eq!(refusal.error_code(), Some(ErrorCode::TopicFull), "{refusal}");

@@ -23,7 +23,7 @@ use crate::{
 pub(super) async fn log_starts(node: &LocalNode, future_times: &FutureTimes, set: &Arc<PartitionSet>) -> Offsets {
     let Some(min_age_ms) = set.config().min_age_at(node.clock.unix_ms()) else { return Offsets::new() };
 
-    // The age is that of the append, even if the topic's limit goes by record time: a relay resumes from its last write.
+    // The age counts from the append, also with retention by record time: a relay resumes from its last write.
     let before_ms = node.clock.older_than(min_age_ms, Downtime::Counts);
     let replicas = set.replicas();
     let mut aged = Offsets::new();

@@ -10,22 +10,18 @@ import { openDialog } from "../../ui/dialog.js";
 import { checkbox, input, labelled, select } from "../../ui/form.js";
 import { notice } from "../../ui/states.js";
 import { toast } from "../../ui/toast.js";
+import { groupConfigs, groupFields, parseGroups, untilFinished } from "./named-groups.js";
 import { configChanges, remoteConfigs, remoteFields, remoteValues } from "./remote.js";
 
 /**
  * @import { FlowGroup, Topic } from "../../api/types.js"
+ * @import { NamedGroups } from "./named-groups.js"
  * @typedef {{ retention: string, retentionBytes: string }} Limits
- * @typedef {{ groups: string, minAge: string }} NamedGroups
  */
 
 /** What a topic keeps, in a few words. @param {Topic} topic */
 export function retention({ retention_ms: ms, retention_bytes: size, retention_groups: groups, cleanup }) {
-  if (groups) {
-    const until = `until finished by ${groups.map(visible).join(" and ")}`;
-    return [until, ms && `at most ${exactDuration(ms)}`, size && `full at ${exactBytes(size)}`]
-      .filter(Boolean)
-      .join(", ");
-  }
+  if (groups) return untilFinished(groups, ms, size);
   const limits = [cleanup !== "delete" && "compacted", ms && exactDuration(ms), size && exactBytes(size)];
   return limits.filter(Boolean).join(", ") || "forever";
 }
@@ -127,7 +123,7 @@ function currentValues(topic) {
     retention: topic.retention_ms ? exactDuration(topic.retention_ms) : "",
     retentionBytes: topic.retention_bytes ? exactBytes(topic.retention_bytes) : "",
     groups: topic.retention_groups?.join(", ") ?? "",
-    minAge: topic.retention_groups ? (topic.retention_min_age_ms ? exactDuration(topic.retention_min_age_ms) : "0") : "",
+    minAge: topic.retention_min_age_ms === undefined ? "" : exactDuration(topic.retention_min_age_ms),
     batch: topic.max_batch_bytes ? exactBytes(topic.max_batch_bytes) : "",
     ...remoteValues(topic),
   };
@@ -258,36 +254,6 @@ function limitFields(values, placeholder = "No limit") {
     labelled("Retention time", input(values, "retention", { placeholder }), "Such as 7d or 1h30m."),
     labelled("Retention size", input(values, "retentionBytes", { placeholder }), "For each partition, such as 10GiB."),
   );
-}
-
-/** @param {NamedGroups} values */
-function groupFields(values) {
-  return h(
-    "div.fields",
-    labelled(
-      "Keep until finished by",
-      input(values, "groups", { placeholder: "No group" }),
-      "Groups, separated by commas. The size then refuses publishes.",
-    ),
-    values.groups.trim() && labelled("Minimum age", input(values, "minAge", { placeholder: "1d" })),
-  );
-}
-
-/** @param {NamedGroups} values */
-function parseGroups({ groups, minAge }) {
-  const names = groups.split(",").map((name) => name.trim());
-  const minAgeMs = /^\s*0?\s*$/.test(minAge) ? 0n : parseDuration(minAge);
-  return { retention_groups: names.filter(Boolean), retention_min_age_ms: minAge.trim() ? minAgeMs : undefined };
-}
-
-/** As configs, where the number 0 resets one. @param {NamedGroups} values */
-function groupConfigs(values) {
-  const { retention_groups: groups, retention_min_age_ms: minAgeMs } = parseGroups(values);
-  const isOn = groups.length > 0;
-  return {
-    "busbar.retention.groups": isOn ? groups.join(",") : 0n,
-    "busbar.retention.min.age.ms": isOn && minAgeMs !== undefined ? String(minAgeMs) : 0n,
-  };
 }
 
 /** 0 is no limit. @param {Limits} values */

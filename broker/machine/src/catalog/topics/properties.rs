@@ -1,5 +1,5 @@
 //! A topic's properties: the configs that Kafka clients have set, as text. What Busbar acts on is also in the
-//! topic's [`TopicConfig`], which wins. [`MATCH_PATTERNS`] and the groups of a retention have no setting there.
+//! topic's [`TopicConfig`], which wins. [`MATCH_PATTERNS`] and a retention's groups have no setting there.
 //!
 //! Invariant: properties are bounded for each topic and in total, because the catalog's snapshot travels in one message.
 
