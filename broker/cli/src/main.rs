@@ -76,6 +76,9 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// The allocations of thousands of partitions have very different lifetimes. With the system allocator, deleted topics
 /// leave gigabytes of fragmented memory behind: see docs/internals/decisions/0017.
+///
+/// To compare allocators, watch a node's resident memory under two loads: 400 Raft groups that are created, loaded and
+/// deleted five times, and 200 subscribers that never read. Fragmentation shows as growth with each round.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

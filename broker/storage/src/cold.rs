@@ -7,6 +7,18 @@
 //! that repeats its own read, because its response had no room for all of a part, does not count as another.
 //!
 //! Nothing here is verified. The caller checks each part, so an outdated or damaged buffer only costs another read.
+//!
+//! Limits:
+//! - A partition with a Raft group of its own scans runs of short entries. The kernel then reads ahead, so some of its
+//!   long entries go through the page cache too.
+//! - What the first reader of a backlog has read before a second one starts comes from the disk twice.
+//!
+//! Rejected options:
+//! - A backlog in the tail cache, verified once, needs no second read or checksum. But the copy into the socket costs
+//!   as much: the rate is the same, in seven times the memory.
+//! - Splicing a backlog from the disk saves the copy into the socket. But filling the page cache costs as much, and
+//!   the kernel reads ahead over other partitions' sections.
+//! - Direct reads of shorter sections cost as much in requests to the disk as they save.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,6 +1,8 @@
 //! Decides which bytes of new segments stay in the kernel's page cache: the newest bytes of groups that expect readers,
 //! up to a budget. Dropping all other bytes lets the journal reuse their pages, which is cheaper than allocating new
 //! pages (docs/internals/decisions/0009). These are only hints to the kernel, and no data depends on them.
+//!
+//! Writes need new pages until the budget is full. Keeping every replica's pages would slow the synced writes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};

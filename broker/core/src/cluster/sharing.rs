@@ -5,6 +5,9 @@
 //! | a few, while the nodes have many replicas | one: other topics already spread the leaders |
 //! | more than `raft.share_above_partitions` | about one for each node |
 //! | otherwise, and with assigned replicas | one for each partition |
+//!
+//! The second row gives one group for each usable node, and at least three. That number is multiplied until no group
+//! exceeds 256 partitions. On three nodes, 100 partitions get 3 groups.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -11,6 +11,9 @@
 //!
 //! Invariants: only sealed segments are scanned, so only committed and durable entries. A replica reports only after a
 //! complete scan. A segment with a damaged entry is left unchanged, and then the replica reports nothing.
+//!
+//! The progress is not stored, because that would save only one rate-limited pass after a start. The leader adds no
+//! key digest to a batch, because a digest can be many times the size of a compressed batch.
 
 mod horizons;
 mod pass;

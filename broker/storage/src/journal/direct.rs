@@ -4,6 +4,8 @@
 //! A direct write must be block-aligned in the file and in memory. The writer pads each batch to a block boundary
 //! ([`crate::frame::Kind::Pad`]), so a block with durable data is never written again and a torn write cannot damage
 //! acknowledged data.
+//!
+//! A direct write to a zero-filled or recycled file drops a whole unit of the page cache, with earlier entries.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, LazyLock};

@@ -2,6 +2,9 @@
 //!
 //! A group's share of a file must reach a minimum size to be promoted, which makes the file a segment of that group
 //! ([`crate::maintenance`]). Smaller shares are copied. So files are enlarged when many groups write at once.
+//!
+//! A lower minimum would multiply the segments and their memory. Files are not larger by default, because an empty
+//! node would fill them, and read them at every start.
 
 /// The largest multiple of the configured file size.
 pub(crate) const SIZE_FACTOR_MAX: u64 = 4;

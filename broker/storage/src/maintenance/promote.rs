@@ -12,6 +12,9 @@
 //!   truncation or a relocation of a group, that group's entries are copied instead.
 //! - A link that the journal has not recorded is removed when the group's directory is next listed, which happens
 //!   before the file can be recycled.
+//!
+//! The other shares are not copied out as soon as one group leaves a file, because retention removes all shares at
+//! nearly the same time.
 
 use std::io;
 use std::ops::Range;

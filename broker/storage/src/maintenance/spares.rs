@@ -1,6 +1,13 @@
 //! Creates, enlarges, zero-fills and deletes the spare files of the journal ring.
 //!
 //! The writer may be waiting for a spare, so `queue.wake` follows each one that becomes available.
+//!
+//! Rejected options:
+//! - Zero-filling with direct I/O: the first pass would allocate the pages while acknowledgements wait. Buffered
+//!   filling only slows a new cluster's first seconds.
+//! - Replacing preallocated files with filled ones: with the `discard` mount option, a deletion trims block by block.
+//! - Direct I/O into preallocated files is slower than writing them through the page cache.
+//! - `FALLOC_FL_WRITE_ZEROES` needs Linux 6.17 and a disk that supports it.
 
 use std::io::{self, IoSlice};
 use std::path::Path;

@@ -13,6 +13,9 @@
 //! The first block may hold the end of earlier data, which is read and written back unchanged, as the kernel would do.
 //! The zeros after the end are unused, like everything after a growing segment's end. Nothing is durable until the
 //! segment is synced.
+//!
+//! Long runs still pass through the journal first, because synced writes to a growing file are slower than to a
+//! recycled one. Promotion avoids the second write.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;

@@ -7,7 +7,8 @@
 //!   1.log [1, 9]
 //! ```
 //! Invariant: in each state, an entry is in the last segment that starts at or before the entry. So a release that
-//! knows no merges can read every state. The marker only saves reading every segment's footer to find an overlap.
+//! knows no merges can read every state. The marker only saves reading every segment's footer to find an overlap,
+//! which would make a log's first read take longer as the log grows.
 
 use std::io;
 use std::ops::Range;

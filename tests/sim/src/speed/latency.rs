@@ -2,6 +2,8 @@
 //!
 //! A load runs once without delays, and once for each delay alone. The difference, divided by the delay, is the count.
 //! So the simulation's own steps cancel out.
+//!
+//! A lone record may take one round trip of the client, one between nodes, and one sync.
 
 use std::time::Duration;
 

@@ -27,7 +27,8 @@ use crate::connection::{preface::Connection, tracker::TrackedConnection};
 
 /// The largest frame, which can't be changed later. A connection keeps a read buffer of about this size.
 const FRAME_BYTES: u32 = 65_535;
-/// Larger frames save system calls. Only a few plaintext connections get them, because of their read buffers.
+/// Larger frames save system calls, and frames of 64 KiB cost throughput. Only a few plaintext connections get larger
+/// ones, because of their read buffers.
 const LARGE_FRAME_BYTES: u32 = 256 << 10;
 /// How long a client has to react to GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `scan` | finds the state of the groups that this node leads |
 //! | `outbox` | decides which of them each node gets |
+//!
+//! A gap in the reports' numbers, or a new connection, brings the whole list of groups again.
 
 mod outbox;
 mod scan;

@@ -6,6 +6,8 @@
 //!
 //! Invariant: a log start is used only once this replica can't lose it. Its entry is then durable or, in a group that
 //! acknowledges from memory, in a segment: a quorum can lose a later entry, and this replica would truncate it.
+//!
+//! The placeholders take about 100 bytes for each deleted batch, until all of the group's partitions have passed it.
 
 mod usage;
 
