@@ -122,6 +122,29 @@ async fn tens_of_thousands_of_delayed_records_block_nothing_and_arrive_once() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_group_loses_nothing_that_was_gone_before_it_added_a_pattern() -> anyhow::Result<()> {
+    let node = Node::start(&[], TopicOptions::default()).await?;
+    for line in [
+        "pub t first",
+        "sub t --group g --until end",
+        "topic create u.old --replicas 1",
+        "pub u.old gone kept",
+        "topic trim u.old --partition 0 --before 1",
+    ] {
+        node.run(line).await?.success()?;
+    }
+    assert_eq!(node.run("sub u.* --group g --until end").await?.success()?.stdout, "kept\n");
+
+    // The group had its pattern when this topic appeared.
+    for line in ["topic create u.new --replicas 1", "pub u.new lost kept", "topic trim u.new --partition 0 --before 1"] {
+        node.run(line).await?.success()?;
+    }
+    let ran = node.run("sub u.* --group g --until end").await?;
+    assert_eq!((ran.code, ran.stdout.as_str()), (Some(1), "kept\n"), "{ran:?}");
+    node.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_run_with_an_end_fails_once_after_a_loss_and_why_remembers_it() -> anyhow::Result<()> {
     let node = Node::start(&[], TopicOptions::default()).await?;
     node.publish(["done", "lost"].into_iter().map(Record::new)).await?;

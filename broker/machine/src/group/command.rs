@@ -6,7 +6,7 @@
 //! Invariants: a command with an unknown version or kind is an error and is never partly applied. Equal commands have
 //! equal bytes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName, limits};
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -63,8 +63,10 @@ pub struct Subscribe {
     pub patterns: Vec<String>,
     /// For a change: the member's join count, which stays. So the change can't affect a later stream of the member.
     pub joins: Option<u64>,
-    /// The topics that get offset 0 committed where the group has no offset, before they are assigned.
+    /// The topics that get a start offset committed where the group has no offset, before they are assigned.
     pub started: BTreeSet<TopicId>,
+    /// Their start offsets, unless those are 0. Any entry needs feature level 15.
+    pub starts: BTreeMap<PartitionKey, Offset>,
 }
 
 /// The proposer's view of topics in the catalog.
@@ -298,6 +300,15 @@ impl Command {
             Self::Announce(announcement) => begin(&mut out, 20, announcement),
             Self::AddReserves => out.put_u8(21),
             Self::Edit(edit) => begin(&mut out, 22, &**edit),
+            Self::Subscribe(subscribe) if !subscribe.starts.is_empty() => {
+                put_join(&mut out, 28, &subscribe.join);
+                subscribe.version.put(&mut out);
+                subscribe.filter.put(&mut out);
+                subscribe.patterns.put(&mut out);
+                subscribe.joins.put(&mut out);
+                subscribe.started.put(&mut out);
+                subscribe.starts.put(&mut out);
+            }
             Self::Subscribe(subscribe) => {
                 put_join(&mut out, if subscribe.filter.is_some() { 25 } else { 23 }, &subscribe.join);
                 subscribe.version.put(&mut out);
@@ -372,14 +383,7 @@ impl Command {
             20 => Self::Announce(Field::get(&mut reader, "announcement")?),
             21 => Self::AddReserves,
             22 => Self::Edit(Box::new(Field::get(&mut reader, "edit")?)),
-            kind @ (23 | 25) => Self::Subscribe(Box::new(Subscribe {
-                join: join(&mut reader)?,
-                version: canary::version(&mut reader)?,
-                filter: if kind == 25 { Some(Field::get(&mut reader, "filter")?) } else { None },
-                patterns: if kind == 25 { Field::get(&mut reader, "patterns")? } else { Vec::new() },
-                joins: Field::get(&mut reader, "joins")?,
-                started: Field::get(&mut reader, "started topics")?,
-            })),
+            kind @ (23 | 25 | 28) => Self::Subscribe(Box::new(subscribe(&mut reader, kind)?)),
             24 => Self::RaiseToLevel14,
             26 => Self::RaiseToLevel15,
             27 => Self::ForgetTopics(Field::get(&mut reader, "purged topics")?),
@@ -389,6 +393,26 @@ impl Command {
         reader.finish()?;
         Ok(command)
     }
+}
+
+fn subscribe(reader: &mut Reader<'_>, kind: u8) -> Result<Subscribe, DecodeError> {
+    let subscribe = Subscribe {
+        join: join(reader)?,
+        version: canary::version(reader)?,
+        filter: match kind {
+            23 => None,
+            25 => Some(Field::get(reader, "filter")?),
+            _ => Field::get(reader, "filter")?,
+        },
+        patterns: if kind == 23 { Vec::new() } else { Field::get(reader, "patterns")? },
+        joins: Field::get(reader, "joins")?,
+        started: Field::get(reader, "started topics")?,
+        starts: if kind == 28 { Field::get(reader, "start offsets")? } else { BTreeMap::new() },
+    };
+    if kind == 28 && subscribe.starts.is_empty() {
+        return Err(reader.invalid("start offsets", "none"));
+    }
+    Ok(subscribe)
 }
 
 primitives! {

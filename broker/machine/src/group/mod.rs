@@ -443,7 +443,7 @@ impl GroupShard {
     /// Joins with matched topics, or changes them. The start offsets are part of the same command, so that no member
     /// gets a new topic's partition without one.
     fn subscribe(&mut self, subscribe: Subscribe) -> Result<Outcome, Refusal> {
-        let Subscribe { join, version, filter, patterns, joins, started } = subscribe;
+        let Subscribe { join, version, filter, patterns, joins, started, starts } = subscribe;
         let name = join.group.clone();
         let member = join.member.and_then(|id| self.groups.get(&name)?.members().get(&id));
         if joins.is_some() && joins != member.map(|member| member.joins) {
@@ -461,7 +461,7 @@ impl GroupShard {
             }
             for id in started {
                 if let Some(topic) = topics.get(&id).filter(|topic| group.membership.subscribes(&topic.name)) {
-                    group.start_partitions(id, 0..topic.partitions);
+                    group.start_partitions(id, 0..topic.partitions, &starts);
                 }
             }
         });

@@ -383,11 +383,13 @@ impl Group {
         self.bytes -= before.as_ref().map_or(0, OffsetMetadata::bytes);
     }
 
-    /// Commits offset 0, as a reset does, in those of the partitions that have no commit.
-    pub(super) fn start_partitions(&mut self, topic: TopicId, partitions: Range<u32>) {
+    /// Commits the offset in `starts`, or else 0, as a reset does, in those of the partitions that have no commit.
+    pub(super) fn start_partitions(&mut self, topic: TopicId, partitions: Range<u32>, starts: &BTreeMap<PartitionKey, Offset>) {
         for partition in partitions.map(PartitionId::new) {
-            let start = || Committed { offset: Offset::new(0), state: Bytes::new(), record_time_ms: 0 };
-            let position = self.position(PartitionKey { topic, partition });
+            let key = PartitionKey { topic, partition };
+            let offset = starts.get(&key).copied().unwrap_or_default();
+            let start = || Committed { offset, state: Bytes::new(), record_time_ms: 0 };
+            let position = self.position(key);
             position.committed.get_or_insert_with(start);
             position.negative_offset = None;
         }

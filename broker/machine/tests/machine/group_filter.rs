@@ -70,7 +70,7 @@ impl World {
         };
         let filter = filter.map(str::to_owned);
         let subscribe =
-            Subscribe { join, version: String::new(), filter, patterns: Vec::new(), joins: None, started: [].into() };
+            Subscribe { join, version: String::new(), filter, patterns: Vec::new(), joins: None, started: [].into(), starts: [].into() };
         match self.run(Command::Subscribe(Box::new(subscribe)))? {
             Outcome::Joined { member, .. } => Ok(member),
             other => panic!("{other:?}"),

@@ -324,6 +324,7 @@ fn subscribe(join: Join, joins: Option<u64>, started: &[TopicId]) -> Command {
         filter: None,
         joins,
         started: started.iter().copied().collect(),
+        starts: [].into(),
     }))
 }
 
@@ -351,6 +352,20 @@ fn a_running_member_gets_a_matched_topic_with_its_start_offsets() {
     let positions = shard.group(&billing()).unwrap().partitions().values();
     let offsets: Vec<_> = positions.map(|position| position.committed.as_ref().map(|it| it.offset.get())).collect();
     assert_eq!(offsets, [9, 0, 0, 0].map(Some));
+}
+
+#[test]
+fn a_matched_topic_starts_at_the_offsets_of_its_command() {
+    let Command::Subscribe(mut subscription) = subscribe(join("", "a"), None, &[ORDERS]) else { panic!() };
+    subscription.starts.insert(PartitionKey { topic: ORDERS, partition: PartitionId::new(1) }, Offset::new(7));
+    let command = Command::Subscribe(subscription);
+    assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
+
+    let mut shard = GroupShard::new();
+    assert!(matches!(shard.apply(command), Outcome::Joined { .. }));
+    let positions = shard.group(&billing()).unwrap().partitions().values();
+    let offsets: Vec<_> = positions.map(|position| position.committed.as_ref().map(|it| it.offset.get())).collect();
+    assert_eq!(offsets, [0, 7, 0, 0].map(Some));
 }
 
 #[test]

@@ -107,6 +107,7 @@ fn join_command(join: Join, version: String, filter: Option<String>) -> Command 
             patterns: Vec::new(),
             joins: None,
             started: BTreeSet::new(),
+            starts: [].into(),
         }))
     } else if version.is_empty() {
         Command::Join(join)

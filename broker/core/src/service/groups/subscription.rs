@@ -2,7 +2,7 @@
 //! the member's rights, and the shard assigns by the names. So a new coordinator needs no handover: it matches again
 //! when the member reconnects.
 //!
-//! Invariant: a topic that starts to match after the group has begun gets offset 0 committed before the member learns
+//! Invariant: a topic that starts to match after the group has begun gets its start committed before the member learns
 //! of it. So the member reads its first record, wherever it would start without a commit.
 
 use std::{
@@ -12,12 +12,12 @@ use std::{
 
 use busbar_machine::{
     catalog::Catalog,
-    group::{Command, Group, GroupShard, Join, Outcome, Subscribe},
+    group::{Command, Group, GroupShard, Join, Outcome, PartitionKey, Subscribe},
 };
-use busbar_proto::{MemberId, Reason, Refusal, TopicId, TopicName};
+use busbar_proto::{MemberId, Offset, PartitionId, Reason, Refusal, TopicId, TopicName, limits};
 
 use crate::{
-    cluster::{LocalNode, shard_topics::topic_updates},
+    cluster::{LocalNode, known_bounds::bounds, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
     service::topic_matching::Matcher,
 };
@@ -93,7 +93,7 @@ impl Subscription {
     /// Proposes the member's join, or a command of [`Self::change`]. If the group has no room for new matches, a running
     /// member goes on without them, because one new topic would otherwise stop all members. The next match tries again.
     pub(super) async fn propose(&mut self, shard: &Shard, command: &Command) -> Result<Outcome, Refusal> {
-        let refusal = match shard.propose(command).await {
+        let refusal = match shard.propose(&self.with_starts(shard, command.clone())).await {
             Err(refusal) if refusal.reason == Reason::LimitReached => refusal,
             result => {
                 self.is_over_limit = false;
@@ -114,7 +114,31 @@ impl Subscription {
         }
 
         let Some(reduced) = self.without_new_topics(shard, member, refused)? else { return Err(refusal) };
-        shard.propose(&reduced).await
+        shard.propose(&self.with_starts(shard, reduced)).await
+    }
+
+    /// Starts the new matches at their log starts, or the records that were gone before would count as the group's
+    /// loss. If a group returns with the same patterns, the topic has appeared in its absence, and that loss is real.
+    fn with_starts(&self, shard: &Shard, mut command: Command) -> Command {
+        let Command::Subscribe(subscribe) = &mut command else { return command };
+        let has_returned = subscribe.joins.is_none()
+            && !subscribe.patterns.is_empty()
+            && shard.read().group(&subscribe.join.group).is_some_and(|group| group.patterns() == subscribe.patterns);
+        if has_returned || !shard.read().limits().has_level_15 {
+            return command;
+        }
+
+        let keys: Vec<PartitionKey> = self.node.catalog.read(|catalog| {
+            let topics = subscribe.started.iter().filter_map(|id| catalog.topics().by_id(*id));
+            let keys = topics.flat_map(|topic| {
+                let id = topic.id;
+                (0..topic.partition_count()).map(move |number| PartitionKey { topic: id, partition: PartitionId::new(number) })
+            });
+            keys.take(limits::GROUP_PARTITIONS_MAX).collect()
+        });
+        let starts = keys.into_iter().filter_map(|key| Some((key, bounds(&self.node, key)?.log_start)));
+        subscribe.starts = starts.filter(|(_, start)| *start > Offset::ZERO).collect();
+        command
     }
 
     /// `refused` with only the matches that the member has already; `None` if that would change nothing.
@@ -188,6 +212,8 @@ impl Subscription {
         let version = self.version.clone();
         let filter = self.filter.clone();
         let patterns = if filter.is_some() { self.matcher.texts() } else { Vec::new() };
-        Ok(Command::Subscribe(Box::new(Subscribe { join, version, filter, patterns, joins, started })))
+        // `with_starts` reads the catalog, which is locked here.
+        let starts = BTreeMap::new();
+        Ok(Command::Subscribe(Box::new(Subscribe { join, version, filter, patterns, joins, started, starts })))
     }
 }
