@@ -70,6 +70,26 @@ async fn only_settled_copies_leave_with_their_originals() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_stays_if_a_trim_of_its_journal_has_made_it_pending_again() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    give_up(&busbar, "t", "first revived last", "").await?;
+
+    // An erased letter shows that the broker has read the journal up to its entry.
+    run(&busbar, "dlq discard t.dlq --partition 0 --offset 1").await?;
+    run(&busbar, "dlq discard t.dlq --partition 0 --offset 0").await?;
+    run(&busbar, "topic trim t --partition 0 --before 1").await?;
+    wait_for_letters(&client, "t.dlq", &["revived", "last"]).await?;
+
+    run(&busbar, "topic trim t.dlq.replays --partition 0 --before 1 --allow-data-loss").await?;
+    run(&busbar, "dlq discard t.dlq --partition 0 --offset 2").await?;
+    run(&busbar, "topic trim t --partition 0 --before 3").await?;
+    wait_for_letters(&client, "t.dlq", &["revived"]).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_dead_letter_follows_its_own_origin_unless_a_retention_is_stated() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;

@@ -119,6 +119,8 @@ fn keeps_copies(topic: &Topic) -> bool {
 struct Sweeper {
     source: Source,
     journal: Journal,
+    /// The journal's log start when `journal` was begun.
+    first_offset: Offset,
     /// The journal's next record.
     next_offset: Offset,
     paused_until: Option<Instant>,
@@ -142,7 +144,16 @@ impl Erasures {
 
 impl Sweeper {
     fn new(source: Source) -> Self {
-        Self { source, journal: Journal::default(), next_offset: Offset::ZERO, paused_until: None }
+        Self { source, journal: Journal::default(), first_offset: Offset::ZERO, next_offset: Offset::ZERO, paused_until: None }
+    }
+
+    /// Begins anew if the journal has lost entries, because their dead letters are pending again.
+    fn follow_start(&mut self, log_start: Offset) {
+        if log_start != self.first_offset {
+            self.journal = Journal::default();
+            self.first_offset = log_start;
+            self.next_offset = log_start;
+        }
     }
 
     async fn run_round(&mut self, node: &Arc<LocalNode>, replica: &Arc<Replica>) -> Result<(), Refusal> {
@@ -152,7 +163,8 @@ impl Sweeper {
         self.read_journal(node, replica).await?;
 
         let erasures = self.examine_due(node).await;
-        if erasures.range_count() == 0 {
+        // The journal may have been trimmed meanwhile.
+        if erasures.range_count() == 0 || replica.bounds().0 != self.first_offset {
             return Ok(());
         }
 
@@ -172,7 +184,7 @@ impl Sweeper {
         let topic = self.source.topic;
         let shared = |id, partition| node.catalog.read(|catalog| shared_end(catalog, topic, id, partition));
 
-        self.next_offset = self.next_offset.max(log_start);
+        self.follow_start(log_start);
         while self.next_offset < end {
             let (records, next) = copies::read_page(replica, self.next_offset..end, JournalRecord::of).await?;
             for record in records {
