@@ -136,7 +136,8 @@ async fn a_group_loses_nothing_that_was_gone_before_it_added_a_pattern() -> anyh
     assert_eq!(node.run("sub u.* --group g --until end").await?.success()?.stdout, "kept\n");
 
     // The group had its pattern when this topic appeared.
-    for line in ["topic create u.new --replicas 1", "pub u.new lost kept", "topic trim u.new --partition 0 --before 1"] {
+    for line in ["topic create u.new --replicas 1", "pub u.new lost kept", "topic trim u.new --partition 0 --before 1"]
+    {
         node.run(line).await?.success()?;
     }
     let ran = node.run("sub u.* --group g --until end").await?;

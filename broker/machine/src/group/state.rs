@@ -384,7 +384,12 @@ impl Group {
     }
 
     /// Commits the offset in `starts`, or else 0, as a reset does, in those of the partitions that have no commit.
-    pub(super) fn start_partitions(&mut self, topic: TopicId, partitions: Range<u32>, starts: &BTreeMap<PartitionKey, Offset>) {
+    pub(super) fn start_partitions(
+        &mut self,
+        topic: TopicId,
+        partitions: Range<u32>,
+        starts: &BTreeMap<PartitionKey, Offset>,
+    ) {
         for partition in partitions.map(PartitionId::new) {
             let key = PartitionKey { topic, partition };
             let offset = starts.get(&key).copied().unwrap_or_default();

@@ -139,7 +139,7 @@ fn start_partitions(shard: &mut GroupShard, id: TopicId, name: &TopicName, added
     let fits = groups.len() * bytes_each <= shard.free_bytes();
     if fits {
         for group in &groups {
-            shard.change(group, |group, _| group.start_partitions(id, added.clone(), &[].into()));
+            shard.change(group, |group, _| group.start_partitions(id, added.clone(), &BTreeMap::new()));
         }
     }
     fits

@@ -69,8 +69,15 @@ impl World {
             seen: orders(),
         };
         let filter = filter.map(str::to_owned);
-        let subscribe =
-            Subscribe { join, version: String::new(), filter, patterns: Vec::new(), joins: None, started: [].into(), starts: [].into() };
+        let subscribe = Subscribe {
+            join,
+            version: String::new(),
+            filter,
+            patterns: Vec::new(),
+            joins: None,
+            started: [].into(),
+            starts: [].into(),
+        };
         match self.run(Command::Subscribe(Box::new(subscribe)))? {
             Outcome::Joined { member, .. } => Ok(member),
             other => panic!("{other:?}"),

@@ -132,7 +132,8 @@ impl Subscription {
             let topics = subscribe.started.iter().filter_map(|id| catalog.topics().by_id(*id));
             let keys = topics.flat_map(|topic| {
                 let id = topic.id;
-                (0..topic.partition_count()).map(move |number| PartitionKey { topic: id, partition: PartitionId::new(number) })
+                (0..topic.partition_count())
+                    .map(move |number| PartitionKey { topic: id, partition: PartitionId::new(number) })
             });
             keys.take(limits::GROUP_PARTITIONS_MAX).collect()
         });

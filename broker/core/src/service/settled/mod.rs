@@ -144,7 +144,13 @@ impl Erasures {
 
 impl Sweeper {
     fn new(source: Source) -> Self {
-        Self { source, journal: Journal::default(), first_offset: Offset::ZERO, next_offset: Offset::ZERO, paused_until: None }
+        Self {
+            source,
+            journal: Journal::default(),
+            first_offset: Offset::ZERO,
+            next_offset: Offset::ZERO,
+            paused_until: None,
+        }
     }
 
     /// Begins anew if the journal has lost entries, because their dead letters are pending again.
