@@ -7,9 +7,12 @@
 use std::time::Duration;
 
 use busbar_delivery::queue_state::mask_reasons;
-use busbar_machine::group::{
-    Command, StateOverwrite,
-    queue::{Call, Change, QueueCommand, Reply},
+use busbar_machine::{
+    catalog::Erasure,
+    group::{
+        Command, StateOverwrite,
+        queue::{Call, Change, QueueCommand, Reply},
+    },
 };
 use busbar_proto::{Offset, Reason, Refusal, TopicId};
 
@@ -44,18 +47,17 @@ pub(crate) async fn wait_for_queues(node: &LocalNode, topics: &[TopicId]) -> Res
 
 /// Has the shard mask the reasons that this replica has of records that an open erasure may match.
 pub(super) async fn mask_erased(node: &LocalNode, shard: &Shard) -> Result<(), Refusal> {
-    let states: Vec<_> = node.catalog.read(|catalog| {
-        let open = catalog.erasures().iter().filter(|erasure| erasure.is_open());
-        let topics: Vec<TopicId> = open.flat_map(|erasure| erasure.targets.keys().copied()).collect();
-        let mut states = Vec::new();
-        for (name, group) in shard.read().groups() {
-            for (key, state) in group.stored_states().filter(|(key, _)| topics.contains(&key.topic)) {
-                let unwanted = ErasureRules::open(catalog, key.topic, &[key.partition]).unwanted(key.partition);
-                states.push((name.clone(), key, state.clone(), unwanted));
-            }
+    // The erasures are copied, so that the shard's lock never nests in the catalog's.
+    let open: Vec<Erasure> =
+        node.catalog.read(|catalog| catalog.erasures().iter().filter(|erasure| erasure.is_open()).cloned().collect());
+    let topics: Vec<TopicId> = open.iter().flat_map(|erasure| erasure.targets.keys().copied()).collect();
+    let mut states = Vec::new();
+    for (name, group) in shard.read().groups() {
+        for (key, state) in group.stored_states().filter(|(key, _)| topics.contains(&key.topic)) {
+            let unwanted = ErasureRules::of(&open, key.topic, &[key.partition]).unwanted(key.partition);
+            states.push((name.clone(), key, state.clone(), unwanted));
         }
-        states
-    });
+    }
 
     for (group, key, state, unwanted) in states {
         let may_be_erased = |offset: Offset| unwanted.may_touch(offset..offset.advance(1));
