@@ -255,7 +255,10 @@ impl Reader {
         let replica = &self.replica;
         let offset = self.cursor.offset();
         let filter = self.filter.as_ref();
-        if !replica.is_remote(offset) {
+        // A follower stops at a removed section, and only the bucket tells whether that was moved there or erased.
+        let config = replica.config();
+        let may_be_erased = config.may_have_gaps() && config.moves_records_to_bucket() && offset >= replica.bounds().0;
+        if !replica.is_remote(offset) && !may_be_erased {
             return Err(replica.out_of_range(offset));
         }
 

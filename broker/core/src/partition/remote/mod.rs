@@ -232,7 +232,9 @@ pub(super) async fn with_tree<T, F: Future<Output = Result<T, BucketError>>>(
 ) -> Result<T, Refusal> {
     let remote = replica.set().remote();
     let covers = |tree: &Tree| tree.manifest().offsets_of(replica.partition()).end >= end;
-    let mut cached = remote.known.lock().clone().filter(covers);
+    // After an erasure, an earlier tree may lead to a cached block that still has the records.
+    let may_use_earlier = !replica.config().may_have_gaps();
+    let mut cached = remote.known.lock().clone().filter(|tree| may_use_earlier && covers(tree));
     loop {
         let Some(current) = state(replica).filter(|state| state.end >= end).and_then(|state| state.manifest) else {
             // A new replica learns what is in the bucket as it catches up.

@@ -1,6 +1,12 @@
 //! Erasure of deleted records in a batch that also has retained ones, and of the records that an administrator names.
 
-use busbar_broker::{config::Millis, partition::reader::Isolation, service::Broker};
+use std::sync::Arc;
+
+use busbar_broker::{
+    config::{Config, Millis},
+    partition::{Replica, reader::Isolation},
+    service::Broker,
+};
 use busbar_env::bucket::MemoryBucket;
 use busbar_machine::{
     catalog::{
@@ -16,8 +22,8 @@ use busbar_proto::{
     compaction::KeyHash,
 };
 
-use super::{BACKED_UP, TIERED, World, assert_has, read, send_batch, send_bytes, until, value};
-use crate::tests::{CONTEXT, TIMEOUT, TOPIC, healing::exports};
+use super::{BACKED_UP, TIERED, URL, World, assert_has, read, send_batch, send_bytes, until, value};
+use crate::tests::{CONTEXT, TIMEOUT, TOPIC, TestCluster, healing::exports, publish};
 
 const RECORDS: u64 = 4;
 
@@ -276,5 +282,73 @@ async fn an_erasure_reaches_the_objects_of_a_topic_in_the_trash_and_of_one_that_
         assert!(!world.bucket_has("secret"));
         assert_eq!(world.bucket_has(&value(1)), is_in_trash);
         world.node.shutdown().await;
+    }
+}
+
+fn with_bucket(config: &mut Config) {
+    config.remote.url = Some(URL.to_owned());
+    config.remote.upload_within_ms = Millis::new(100);
+    config.remote.stop_upload_ms = Millis::new(0);
+    config.remote.delete_delay_ms = Millis::new(100);
+    config.remote.request_timeout_ms = Millis::new(1_000);
+    config.retention.check_interval_ms = Millis::new(100);
+}
+
+/// The followers have the records in their logs in the first case, and in their caches of the bucket in the second.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_followers_of_a_shared_group_read_past_an_erased_batch() {
+    for remote in [BACKED_UP, TIERED] {
+        let cluster = TestCluster::start_with(TopicConfig::default(), with_bucket).await;
+        let brokers: Vec<&Broker> = cluster.brokers().map(|broker| &**broker).collect();
+        let catalog = brokers[0].catalog();
+        assert!(catalog.wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V15).await);
+        let topic = TopicId::from_bytes([2; 16]);
+        let create = Command::CreateTopic {
+            name: "shared".to_owned(),
+            id: topic,
+            partitions: 2,
+            config: TopicConfig { remote, ..TopicConfig::default() },
+            unreachable: Vec::new(),
+            node_replicas_max: None,
+            properties: Default::default(),
+            assignments: Vec::new(),
+            raft_groups: Some(1),
+        };
+        let _ = catalog.submit(create).await.unwrap();
+
+        let partition = PartitionId::new(0);
+        let replicas = || -> Vec<Arc<Replica>> {
+            let all = brokers.iter().flat_map(|broker| broker.partitions());
+            all.filter(|it| it.topic() == topic && it.partition() == partition).collect()
+        };
+        until("all nodes have a replica", || replicas().len() == 3).await;
+        let secret = publish(&brokers, topic, b"secret").await;
+        let last = publish(&brokers, topic, b"stays").await;
+        let is_settled = |replica: &Arc<Replica>| {
+            let is_moved = remote.local_retention_ms.is_none() || replica.remote_only().end > last;
+            is_moved && replica.read_state(|state| state.upload_start()) > last
+        };
+        until("the records are in the bucket", || replicas().iter().all(is_settled)).await;
+
+        let mut wanted = Vec::new();
+        for replica in replicas() {
+            wanted = read(&replica, 0, Isolation::Committed).await.unwrap();
+            assert!(wanted.contains(&(secret.get(), "secret".to_owned())));
+        }
+        wanted.retain(|(offset, _)| *offset != secret.get());
+
+        let salt = Salt([9; 16]);
+        let rule = PartitionRule { offsets: vec![(secret, secret.advance(1))], ..PartitionRule::default() };
+        let piece = ErasurePiece { targets: [(topic, [(partition, rule)].into())].into(), ..ErasurePiece::default() };
+        let add = ErasureCommand::Add { salt, topic, is_quiet: false, now_ms: 1, piece };
+        let _ = catalog.submit(Command::Erasure(add)).await.unwrap();
+        for broker in &brokers {
+            wait_for(broker, salt, is_closed).await;
+        }
+
+        for replica in replicas() {
+            assert_eq!(read(&replica, 0, Isolation::Committed).await.unwrap(), wanted);
+        }
+        cluster.shutdown().await;
     }
 }
