@@ -54,6 +54,8 @@ pub const HISTORY_PAGE_RECORDS_MAX: usize = 1000;
 pub const DUE_RANGES_MAX: usize = 8192;
 /// Due records in one response.
 pub const DUE_RECORDS_MAX: usize = 1000;
+/// Offsets in one request that asks which records are erased.
+pub const FIND_ERASED_OFFSETS_MAX: usize = 4096;
 /// Target size of the records in the response to a read by key. A single record may exceed it.
 pub const KEY_RESPONSE_BYTES_TARGET: usize = 1 << 20;
 /// Tombstones that one tombstone horizon can exclude from removal.

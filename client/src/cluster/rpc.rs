@@ -87,6 +87,7 @@ rpcs! {
         inspect_record(ops::InspectRecordRequest) -> ops::InspectRecordResponse;
         list_scheduled(ops::ListScheduledRequest) -> ops::ListScheduledResponse;
         seal_record(ops::SealRecordRequest) -> ops::SealRecordResponse;
+        find_erased(ops::FindErasedRequest) -> ops::FindErasedResponse;
         check_seal(ops::CheckSealRequest) -> ops::CheckSealResponse;
     }
     ops::erasures_client::ErasuresClient::new {

@@ -151,6 +151,7 @@ fn hide(catalog: &Catalog, unfinished: &[&Erasure], set: &Arc<PartitionSet>) {
         }
     }
     set.set_erasures(rules);
+    set.set_erasure_count(catalog.erasures().count(topic));
 }
 
 /// Writes the ledger, if it has changed.

@@ -117,7 +117,8 @@ pub(super) fn fetch_request(open: &Open, support: ClientSupport) -> Result<Fetch
 pub(super) fn fetch_event(event: FetchEvent) -> subscribe_response::Event {
     use subscribe_response::{Batches, CaughtUp, Event, Opened, Passed};
     match event {
-        FetchEvent::Opened { start_offset, log_start, high_watermark } => Event::Opened(Opened {
+        FetchEvent::Opened { start_offset, log_start, high_watermark, erasure_count } => Event::Opened(Opened {
+            erasure_count,
             start_offset: start_offset.get(),
             log_start: log_start.get(),
             high_watermark: high_watermark.get(),

@@ -17,8 +17,9 @@ use busbar_macros::grpc_service;
 use busbar_proto::{
     MemberId, Offset, PartitionId,
     ops::{
-        CheckSealRequest, CheckSealResponse, InspectRecordRequest, InspectRecordResponse, ListScheduledRequest,
-        ListScheduledResponse, PollInspectionsRequest, PollInspectionsResponse, SealRecordRequest, SealRecordResponse,
+        CheckSealRequest, CheckSealResponse, FindErasedRequest, FindErasedResponse, InspectRecordRequest,
+        InspectRecordResponse, ListScheduledRequest, ListScheduledResponse, PollInspectionsRequest,
+        PollInspectionsResponse, SealRecordRequest, SealRecordResponse,
         deliveries_server::{Deliveries, DeliveriesServer},
     },
 };
@@ -71,6 +72,12 @@ impl Deliveries for DeliveriesService {
         let mut response = SealRecordResponse::default();
         response.seal = seal.unwrap_or_default();
         Ok(Response::new(response))
+    }
+
+    async fn find_erased(&self, request: Request<FindErasedRequest>) -> Result<Response<FindErasedResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let topic = convert::topic_id(&request.topic_id)?;
+        Ok(Response::new(self.broker.fetch.find_erased(&context, topic, &request).await?))
     }
 
     async fn check_seal(&self, request: Request<CheckSealRequest>) -> Result<Response<CheckSealResponse>, Status> {

@@ -154,7 +154,8 @@ impl Queues for QueuesService {
             settled: settled.into_iter().map(settled_partition).collect(),
             leased: leased.into_iter().map(|(key, leased)| leased_partition(key, leased)).collect(),
             new_replay_topics: find_replays(),
-            log_starts: log_starts.into_iter().map(Offset::get).collect(),
+            log_starts: log_starts.iter().map(|(log_start, _)| log_start.get()).collect(),
+            erasure_counts: log_starts.iter().map(|(_, count)| *count).collect(),
         }));
         if let Some(turn) = turn {
             // The transport takes the turn from here, and holds it while the response is sent.
@@ -364,6 +365,7 @@ fn leased_partition(key: PartitionKey, leased: Result<Leased, Refusal>) -> ops::
         lease_ms: leased.left.as_millis() as u64,
         records: records.collect(),
         is_isolated: leased.is_isolated,
+        erasure_count: leased.erasure_count,
         max_deliveries: leased.deliveries_max.unwrap_or(0),
         batches: leased.batches,
     })

@@ -20,6 +20,8 @@ pub(crate) struct Log {
     pub(crate) batches: Vec<(BatchHeader, Bytes)>,
     /// The first offsets of the batches that subscriptions pass, as after compaction.
     pub(crate) compacted: BTreeSet<u64>,
+    /// A test that raises this count makes an erasure of the batches in `compacted`.
+    pub(crate) erasure_count: u64,
     /// Only reported to clients.
     pub(crate) tombstone_horizon: Option<v1::TombstoneHorizon>,
     /// By producer id: the next sequence, and the offset of each stored (sequence, count).

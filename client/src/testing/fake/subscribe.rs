@@ -134,7 +134,7 @@ impl Subscription {
             Some(From::AtTimeMs(time_ms)) => partition.log.at_time(time_ms).unwrap_or(high_watermark),
             Some(From::Earliest(_)) | None => log_start,
         };
-        Ok(Opened { start_offset, log_start, high_watermark })
+        Ok(Opened { start_offset, log_start, high_watermark, erasure_count: partition.log.erasure_count })
     }
 
     /// Returns the offset up to which this node may serve the partition.
@@ -164,8 +164,10 @@ impl Subscription {
             Err(refusal) => return Some(Next::End(refusal)),
         };
 
-        if opened.log_start < partition.log.start {
-            return Some(Next::LogStart(Opened { log_start: partition.log.start, high_watermark, ..opened }));
+        let log_start = partition.log.start;
+        let erasure_count = partition.log.erasure_count;
+        if opened.log_start < log_start || opened.erasure_count != erasure_count {
+            return Some(Next::LogStart(Opened { log_start, high_watermark, erasure_count, ..opened }));
         }
         if next < partition.log.start {
             return Some(Next::End(Refusal::new(Reason::OffsetOutOfRange, "retention moved the log start")));

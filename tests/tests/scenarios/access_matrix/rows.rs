@@ -140,6 +140,7 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Deliveries/ListScheduled", "group g, subscribe t", ListScheduledRequest { group: "g".into(), topic: "t".into() };
         "Deliveries/PollInspections", "group g", PollInspectionsRequest { group: "g".into() };
         "Deliveries/SealRecord", "subscribe t", SealRecordRequest { topic_id: fixture.topic_id.clone() };
+        "Deliveries/FindErased", "subscribe t", FindErasedRequest { topic_id: fixture.topic_id.clone() };
         "Deliveries/CheckSeal", "publish t", CheckSealRequest { topic_id: fixture.topic_id.clone() };
         "Canaries/ReportOutcomes", "group g", ReportOutcomesRequest { group: "g".into() };
         "Canaries/ReportProgress", "group g", ReportOutcomesRequest { group: "g".into() };

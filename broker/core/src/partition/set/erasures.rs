@@ -31,6 +31,8 @@ pub(super) struct HiddenRecords {
     /// The value of `changes`, which can be read without a lock.
     change_count: AtomicU64,
     changes: watch::Sender<u64>,
+    /// The catalog's count of the topic's erasures. Unlike `changes`, it is the same on every node.
+    topic_count: watch::Sender<u64>,
 }
 
 impl PartitionSet {
@@ -47,6 +49,21 @@ impl PartitionSet {
         let count = hidden.change_count.fetch_add(1, Release) + 1;
         drop(current);
         hidden.changes.send_replace(count);
+    }
+
+    /// Sets the count that clients get. Call this after [`Self::set_erasures`], because they then read again.
+    pub(crate) fn set_erasure_count(&self, count: u64) {
+        self.erasures.topic_count.send_if_modified(|current| std::mem::replace(current, count) != count);
+    }
+
+    /// How often an erasure has hidden more records of the topic.
+    pub(crate) fn erasure_count(&self) -> u64 {
+        *self.erasures.topic_count.borrow()
+    }
+
+    /// Follows [`Self::erasure_count`].
+    pub(crate) fn erasure_counts(&self) -> watch::Receiver<u64> {
+        self.erasures.topic_count.subscribe()
     }
 
     /// Whether an erasure hides records of any partition.

@@ -79,7 +79,7 @@ pub struct FetchRequest {
 pub struct ClientSupport {
     /// The batches that the client reads as they are stored.
     pub batches: BatchSupport,
-    /// Whether the client wants to hear of each new log start.
+    /// Whether the client wants to hear of each new log start, and of each erasure.
     pub log_starts: bool,
 }
 

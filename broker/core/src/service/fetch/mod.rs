@@ -11,6 +11,7 @@ mod contact;
 mod credit;
 mod cursor;
 mod due;
+mod erased;
 mod followers;
 mod handler;
 mod large;

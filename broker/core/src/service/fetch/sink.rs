@@ -5,8 +5,9 @@ use bytes::Bytes;
 
 /// What a subscription reports to its client.
 pub enum FetchEvent {
-    /// The first event: reading starts at `start_offset`. A client can ask to get it again with each new log start.
-    Opened { start_offset: Offset, log_start: Offset, high_watermark: Offset },
+    /// The first event: reading starts at `start_offset`. A client can ask to get it again with each new log start,
+    /// and after each erasure.
+    Opened { start_offset: Offset, log_start: Offset, high_watermark: Offset, erasure_count: u64 },
     /// Consecutive record batches, as stored.
     Batches { batches: Bytes, high_watermark: Offset },
     /// The offsets before `next_offset` hold nothing for this client: they are filtered, compacted, aborted or markers.

@@ -81,7 +81,8 @@ impl<S: FetchSink> Subscription<'_, S> {
         let mut pacer = FetchPacer::new(self.node.clone(), self.context, replica, self.context.group.as_deref())?;
         let (log_start, high_watermark) = replica.bounds();
         let start_offset = reader.next_offset();
-        let opened = FetchEvent::Opened { start_offset, log_start, high_watermark };
+        let erasure_count = replica.set().erasure_count();
+        let opened = FetchEvent::Opened { start_offset, log_start, high_watermark, erasure_count };
         if !self.sink.send(opened).await {
             return Ok(());
         }
@@ -96,7 +97,7 @@ impl<S: FetchSink> Subscription<'_, S> {
                 refusal = replica.set().wait_for_trash() => Err(refusal),
                 () = self.sink.closed() => Ok(()),
                 refusal = lagging(self.node, replica), if self.any_replica => Err(refusal),
-                () = self.report_log_starts(replica, start_offset, log_start), if reports_log_starts => Ok(()),
+                () = self.report_removals(replica, start_offset, (log_start, erasure_count)), if reports_log_starts => Ok(()),
             }
         });
         tokio::select! {
@@ -106,21 +107,29 @@ impl<S: FetchSink> Subscription<'_, S> {
         }
     }
 
-    /// Sends each log start after `reported`, until the client is gone. That takes no credit, because a client without
-    /// credit holds the most records that a trim can remove.
-    async fn report_log_starts(&self, replica: &Replica, start_offset: Offset, mut reported: Offset) {
+    /// Sends each log start and count of erasures after those `reported`, until the client is gone. That takes no
+    /// credit, because a client without credit holds the most records that a trim or an erasure can remove.
+    async fn report_removals(&self, replica: &Replica, start_offset: Offset, mut reported: (Offset, u64)) {
         let mut trims = replica.group().machine().watch_trims();
+        let mut erasure_counts = replica.set().erasure_counts();
         loop {
             let (log_start, high_watermark) = replica.bounds();
-            if log_start > reported {
-                reported = log_start;
-                if !self.sink.send(FetchEvent::Opened { start_offset, log_start, high_watermark }).await {
+            let erasure_count = *erasure_counts.borrow_and_update();
+            if log_start > reported.0 || erasure_count != reported.1 {
+                reported = (log_start, erasure_count);
+                if !self.sink.send(FetchEvent::Opened { start_offset, log_start, high_watermark, erasure_count }).await
+                {
                     return;
                 }
             }
 
-            // The sender lives as long as the replica.
-            if trims.changed().await.is_err() {
+            let changed = tokio::select! {
+                biased;
+                changed = trims.changed() => changed.is_ok(),
+                changed = erasure_counts.changed() => changed.is_ok(),
+            };
+            // The senders live as long as the replica.
+            if !changed {
                 return;
             }
         }

@@ -125,6 +125,8 @@ pub struct Leased {
     pub deliveries_max: Option<u32>,
     /// The record may have crashed a worker.
     pub is_isolated: bool,
+    /// The topic's count of erasures, none of which hides these records.
+    pub erasure_count: u64,
     /// In offset order.
     pub records: Vec<LeasedRecord>,
     /// Batches with exactly the leased records. Other records may have been removed from a batch.
@@ -222,15 +224,16 @@ impl QueueHandler {
         Ok(Exchanged { settled, leased })
     }
 
-    /// The log start of each partition; zero unless this node leads the partition and the caller may read it.
-    pub async fn log_starts(&self, context: &RequestContext, partitions: &[PartitionKey]) -> Vec<Offset> {
+    /// The log start and the count of erasures of each partition; zero unless this node leads the partition and the
+    /// caller may read it.
+    pub async fn log_starts(&self, context: &RequestContext, partitions: &[PartitionKey]) -> Vec<(Offset, u64)> {
         let Shared { node, authorizer, .. } = &*self.shared;
         let mut lookup = TopicLookup::new(node, authorizer, context, |topic| Access::Subscribe(topic));
         let mut log_starts = Vec::new();
         for key in partitions {
             let topic = lookup.find(&TopicKey::Id(key.topic)).await;
             let replica = topic.and_then(|topic| topic.leader(i32::try_from(key.partition.get()).unwrap_or(-1)));
-            log_starts.push(replica.map_or(Offset::ZERO, |replica| replica.bounds().0));
+            log_starts.push(replica.map_or((Offset::ZERO, 0), |it| (it.bounds().0, it.set().erasure_count())));
         }
         log_starts
     }
@@ -538,6 +541,7 @@ impl QueueHandler {
         meter.add_read(records.len() as u64, bytes, false);
 
         let leased = Leased {
+            erasure_count: grant.handle.batches.replica.set().erasure_count(),
             lease_id: want.lease_id,
             lease: rules.lease,
             left: Duration::ZERO,

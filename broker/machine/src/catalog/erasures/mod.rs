@@ -138,8 +138,15 @@ impl Catalog {
 
         let is_changed = known != Some(&erasure);
         if is_wider {
+            let loses_more = |topic: &TopicId| {
+                known.is_none_or(|it| it.keys != erasure.keys || it.targets.get(topic) != erasure.targets.get(topic))
+            };
+            let widened: Vec<TopicId> = erasure.targets.keys().copied().filter(loses_more).collect();
             for &topic in erasure.targets.keys() {
                 self.allow_gaps(topic);
+                if widened.contains(&topic) && self.topics.stored_by_id(topic).is_some() {
+                    self.erasures.raise_count(topic);
+                }
             }
             self.erasures.store(erasure);
         } else if let Some(stored) = self.erasures.in_round(erasure.id, erasure.round) {

@@ -32,6 +32,8 @@ pub struct Erasures {
     forgotten: ErasureId,
     by_id: BTreeMap<ErasureId, Erasure>,
     broken_histories: BTreeMap<TopicId, BTreeSet<(PartitionId, Offset)>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    counts: BTreeMap<TopicId, u64>,
 }
 
 impl Erasures {
@@ -59,6 +61,12 @@ impl Erasures {
     /// be cleaned any more.
     pub fn forgotten(&self) -> ErasureId {
         self.forgotten
+    }
+
+    /// How often an erasure has hidden more records of a topic. The count outlives the rules, so that a client can't
+    /// miss an erasure.
+    pub fn count(&self, topic: TopicId) -> u64 {
+        self.counts.get(&topic).copied().unwrap_or(0)
     }
 
     /// The records of a topic before which their key's history lacks an erased record.
@@ -90,8 +98,17 @@ impl Erasures {
         self.version += u64::from(count);
     }
 
-    pub(in crate::catalog) fn forget_histories(&mut self, topic: TopicId) {
+    pub(super) fn forget_histories(&mut self, topic: TopicId) {
         self.broken_histories.remove(&topic);
+    }
+
+    pub(in crate::catalog) fn forget_topic(&mut self, topic: TopicId) {
+        self.forget_histories(topic);
+        self.counts.remove(&topic);
+    }
+
+    pub(super) fn raise_count(&mut self, topic: TopicId) {
+        *self.counts.entry(topic).or_default() += 1;
     }
 
     pub(super) fn next_id(&self) -> ErasureId {

@@ -408,7 +408,7 @@ impl Catalog {
         }
 
         self.lineages.remove(&id);
-        self.erasures.forget_histories(id);
+        self.erasures.forget_topic(id);
         self.topics.forget_ownership(id);
         self.topics.companions.remove_owner(id);
 
