@@ -103,6 +103,10 @@ pub fn is_decompressing(consumer: &Consumer) -> bool {
     consumer.is_decompressing()
 }
 
+pub fn has_met_erasure(consumer: &Consumer) -> bool {
+    consumer.has_met_erasure()
+}
+
 pub fn detached(record: &ConsumedRecord) -> ConsumedRecord {
     record.detached()
 }

@@ -201,7 +201,7 @@ impl Poster {
         match posted {
             Some(posted) => self.state.lock().settle(record, posted),
             None if internal::is_removed(&record) => {
-                record.release(Duration::ZERO, "a trim or retention has removed the record")
+                record.release(Duration::ZERO, "the record may have been trimmed or erased")
             }
             None => record.release(LONE_RETRY_DELAY, "the record waits for its turn to be posted alone"),
         }

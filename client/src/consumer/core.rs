@@ -12,7 +12,13 @@
 //! Invariants: locks are taken in the order registry, subscription, then streams or inbox, and never two subscriptions
 //! at once. A batch enters the inbox under the lock that accepted it, so a later stream cannot overtake an earlier one.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use busbar_proto::{
     NodeId, Offset, PartitionId, Reason, Refusal,
@@ -61,6 +67,7 @@ pub(crate) struct Core {
     pub(super) sources: Sources,
     streams: Arc<Streams>,
     pub(super) timer: Timer,
+    has_met_erasure: AtomicBool,
 }
 
 impl Core {
@@ -89,6 +96,7 @@ impl Core {
             sources: Sources::default(),
             streams,
             timer: Timer::new(cluster.env.now()),
+            has_met_erasure: AtomicBool::new(false),
             cluster,
             topic,
         });
@@ -243,6 +251,11 @@ impl Core {
         self.topic.view().is_matched
     }
 
+    /// Whether an erasure has begun since a subscription first opened.
+    pub(super) fn has_met_erasure(&self) -> bool {
+        self.has_met_erasure.load(Ordering::Acquire)
+    }
+
     /// Puts an error into the inbox for the application.
     fn report_error(&self, subscription: &Subscription, error: ConsumeError) {
         self.inbox.put([Item::Error(subscription.partition(), subscription.assignment_epoch(), error)]);
@@ -281,8 +294,15 @@ impl Core {
             return self.maintain(&mut subscription, self.cluster.env.now());
         }
 
+        if let Event::Opened(opened) = &event
+            && subscription.note_erasures(opened.erasure_count)
+        {
+            self.has_met_erasure.store(true, Ordering::Release);
+            self.inbox.wake();
+        }
+
         match event {
-            // The broker repeats the event when the log start moves.
+            // The broker repeats the event when the log start moves, and after an erasure.
             Event::Opened(opened) if subscription.is_open() => {
                 self.follow_log_start(&subscription, Offset::new(opened.log_start));
             }

@@ -25,6 +25,7 @@ pub(crate) mod backlog;
 pub(crate) mod bounds;
 mod builder;
 mod core;
+mod erasures;
 pub(crate) mod fetch_budget;
 mod filter_check;
 pub(crate) mod gaps;
@@ -71,6 +72,7 @@ pub use self::{
 use self::{backlog::Ends, opening::AssignmentEpoch, start::StartTime, subscription::Subscription};
 pub(crate) use self::{
     core::Core,
+    erasures::ReportedErasures,
     inbox::{Inbox, Item},
     log_start::LogStart,
     shared_credit::SharedCredit,
@@ -385,6 +387,11 @@ impl Consumer {
     /// The topic that the consumer reads.
     pub fn topic(&self) -> &str {
         &self.core.topic.name
+    }
+
+    /// Whether an erasure has begun since the consumer opened, and so may hide records that it has fetched.
+    pub(crate) fn has_met_erasure(&self) -> bool {
+        self.core.has_met_erasure()
     }
 
     /// Whether another thread is decompressing the next batch.

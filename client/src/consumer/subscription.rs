@@ -27,6 +27,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
+    erasures::ReportedErasures,
     log_start::LogStart,
     opening::{AssignmentEpoch, Opening, StreamId, SubscriptionId},
     shared_credit::{Share, SharedCredit},
@@ -116,6 +117,10 @@ pub(crate) struct Subscription {
     lagged: bool,
     /// Set for a group's member, which drops the fetched records that a trim or retention has removed.
     log_start: Option<LogStart>,
+    /// Set for a group's member too.
+    erasures: Option<ReportedErasures>,
+    /// The topic's count of erasures in the last report.
+    erasure_count: Option<u64>,
     /// The current opening allows a follower to serve it.
     pub(super) may_read_follower: bool,
     /// Set for a partition of a matched topic.
@@ -146,14 +151,25 @@ impl Subscription {
             overloads: 0,
             lagged: false,
             log_start: None,
+            erasures: None,
+            erasure_count: None,
             may_read_follower: false,
             share: None,
         }
     }
 
-    /// Makes the subscription keep `log_start` current.
-    pub(crate) fn following(self, log_start: LogStart) -> Self {
-        Self { log_start: Some(log_start), ..self }
+    /// Makes the subscription keep `log_start` and `erasures` current.
+    pub(crate) fn following(self, log_start: LogStart, erasures: ReportedErasures) -> Self {
+        Self { log_start: Some(log_start), erasures: Some(erasures), ..self }
+    }
+
+    /// Handles a node's count of erasures. Returns whether it differs from an earlier report.
+    pub(super) fn note_erasures(&mut self, count: u64) -> bool {
+        let known = self.erasure_count.replace(count);
+        if let Some(erasures) = self.erasures.as_ref().filter(|_| known.unwrap_or(0) != count) {
+            erasures.change(count, known.is_none());
+        }
+        known.is_some_and(|known| known != count)
     }
 
     /// Makes the subscription count against `credit`, if there is one.

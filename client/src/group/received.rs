@@ -336,7 +336,8 @@ impl Received {
         }
     }
 
-    /// Whether a trim or retention has removed the record. If it is released, it is dropped and counted.
+    /// Whether a trim or retention has removed the record, or an erasure may have. If it is released, it is delivered
+    /// again only if it is still stored.
     pub(crate) fn is_removed(&self) -> bool {
         match &self.source {
             Source::Window(owned, delivery_id) => owned.is_removed(delivery_id.offset),

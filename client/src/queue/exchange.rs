@@ -35,6 +35,13 @@ pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(400);
 
 pub(crate) type PartitionKey = (TopicId, PartitionId);
 
+/// What may have left a partition's log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Removals {
+    pub(crate) log_start: u64,
+    pub(crate) erasure_count: u64,
+}
+
 /// The partitions of `topics` by their leader. Partitions without a leader are left out.
 pub(crate) fn by_leader(topics: &[Arc<TopicWatch>]) -> BTreeMap<NodeId, Vec<ops::QueuePartition>> {
     let mut leaders: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -106,18 +113,22 @@ impl Queue {
         Ok(response)
     }
 
-    /// Asks a leader once for the log starts of its partitions.
+    /// Asks a leader once for the log starts of its partitions, and their counts of erasures.
     pub(crate) async fn log_starts(
         &self,
         node: NodeId,
         partitions: Vec<PartitionKey>,
-    ) -> Result<BTreeMap<PartitionKey, u64>, ClientError> {
+    ) -> Result<BTreeMap<PartitionKey, Removals>, ClientError> {
         let mut request = ops::LeaseRequest::default();
         request.group = self.name().to_owned();
         request.log_starts_of = partitions.iter().copied().map(wire_partition).collect();
 
         let response = self.exchange(node, request, RESPONSE_TIMEOUT).await?;
-        Ok(partitions.into_iter().zip(response.log_starts).collect())
+        // A broker that can't erase sends no counts.
+        let counts = response.erasure_counts.into_iter().chain(std::iter::repeat(0));
+        let removals = response.log_starts.into_iter().zip(counts);
+        let removals = removals.map(|(log_start, erasure_count)| Removals { log_start, erasure_count });
+        Ok(partitions.into_iter().zip(removals).collect())
     }
 
     pub(super) async fn exchange_at(
@@ -245,6 +256,7 @@ impl Leases {
                     lease: Duration::from_millis(leased.lease_ms),
                     last_failure: Some(lease.last_failure.clone()).filter(|failure| !failure.is_empty()),
                     is_isolated: leased.is_isolated,
+                    erasure_count: leased.erasure_count,
                 });
             }
         }

@@ -59,6 +59,8 @@ pub struct LeasedRecord {
     pub last_failure: Option<String>,
     /// The record may have crashed a worker. Process no other until it is settled.
     pub is_isolated: bool,
+    /// The topic's count of erasures when the record was read.
+    pub(crate) erasure_count: u64,
 }
 
 /// How a worker ends or extends a lease. A reason is truncated to 1 KiB.

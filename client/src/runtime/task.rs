@@ -65,6 +65,8 @@ pub(crate) enum Kind {
     TimerCheck,
     /// Asks a partition's index of due times for the records that are due.
     DueQuery,
+    /// Asks a partition's leader which of a member's records are erased.
+    ErasureCheck,
     /// Stores a group's dead letters.
     DeadLetterTask,
     /// Settles and leases for a queue's worker.

@@ -4,7 +4,8 @@
 //! are read a few partitions at a time, by a limited number of passes on the node. A pass that follows the topic has
 //! all partitions, and ends when it falls behind. Between passes, a read holds only its positions and one chunk.
 //! A large record needs room in the node's budget. Without it the pass ends, and the record is read again later.
-//! A very large one is encoded as it is sent, so it stays in memory after its pass.
+//! A very large one is encoded as it is sent, so it stays in memory after its pass. An erasure ends a pass too, because
+//! the consumer may have buffered the erased records.
 //!
 //! Invariant: each partition's position is the offset after its last record in the output, or after filtered ones.
 
@@ -162,7 +163,7 @@ impl Reader {
         let started = Instant::now();
         let partitions_at_start = ends.len();
 
-        while !ends.is_empty() && self.left > 0 {
+        while !ends.is_empty() && self.left > 0 && !internal::has_met_erasure(&consumer) {
             let waited = match consumer.try_next() {
                 Ok(None) => timeout(POSITION_INTERVAL, consumer.next()).await,
                 ready => Ok(ready),
@@ -285,6 +286,7 @@ impl Reader {
             let behind_since = Instant::now();
             loop {
                 match next {
+                    Ok(Some(_)) if internal::has_met_erasure(&consumer) => return Ok(()),
                     Ok(Some(record)) => {
                         let had_room = self.push(&record, &mut None);
                         if !had_room {

@@ -730,6 +730,11 @@ impl<R> Window<R> {
         self.entries.values_mut().for_each(|entry| change(&mut entry.record));
     }
 
+    /// The offsets of the stored records, in ascending order.
+    pub fn offsets(&self) -> impl Iterator<Item = Offset> {
+        self.entries.keys().copied()
+    }
+
     /// Returns a stored record.
     pub fn record(&self, offset: Offset) -> Option<&R> {
         self.entries.get(&offset).map(|entry| &entry.record)

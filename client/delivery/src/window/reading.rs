@@ -140,6 +140,16 @@ impl<R> Window<R> {
         (records > 0).then_some(Truncated { offsets: start..log_start, records })
     }
 
+    /// Finishes an erased record, without a dead letter and not as a loss. Returns false while the record is leased,
+    /// because its handler may still succeed.
+    pub fn finish_erased(&mut self, offset: Offset, clock: &Clock) -> bool {
+        let is_leased = self.entries.get(&offset).is_some_and(|entry| matches!(entry.phase, Phase::Leased { .. }));
+        if !is_leased {
+            self.withdraw(offset, clock);
+        }
+        !is_leased
+    }
+
     /// Finishes one record without a dead letter, for an operator. Every other delivery goes on. Returns false if the
     /// record may wait in a delayed range, which can't leave one out, or if the committed state has no room for the skip.
     pub fn skip(&mut self, offset: Offset, clock: &Clock) -> bool {

@@ -38,6 +38,8 @@ use crate::{
 const IN_FLIGHT_MAX: usize = 256;
 /// How often a dead letter that waits for an operator looks for a change.
 const OPERATOR_POLL: Duration = Duration::from_secs(1);
+/// How often a dead letter looks whether the check for erased records has ended.
+const ERASURE_POLL: Duration = Duration::from_millis(50);
 /// How long a topic may take to leave the member's set, once the member has lost the right to read it.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -100,6 +102,11 @@ impl DlqTask {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         let mut has_asked_for_seal = false;
         while self.is_wanted(owned, offset) {
+            if owned.is_removed(offset) {
+                crate::time::sleep(ERASURE_POLL).await;
+                continue;
+            }
+
             let Some(producer) = self.member.dlq.producer(owned.source()) else {
                 if self.member.dlq.keeps() {
                     self.open(owned, offset, &mut backoff).await;

@@ -30,7 +30,8 @@ use crate::{
     group::{
         partition::{
             AssignedPartition, PartitionEvents,
-            reader::{BufferedRecord, ReadOptions},
+            options::ReadOptions,
+            reader::BufferedRecord,
             solo::SoloAccess,
         },
         stored_offsets::Lookup,
@@ -144,7 +145,7 @@ impl PartitionOpener {
         let subscribe = |core: &Core, from: Offset| {
             let from = StartAt::Offset(from.get());
             let subscription = Subscription::new(partition, from, OnLoss::Earliest, bytes_max);
-            core.add(subscription.following(owned.log_start.clone()), owned.assignment_epoch);
+            core.add(subscription.following(owned.log_start.clone(), owned.erasures.clone()), owned.assignment_epoch);
         };
         let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&core.topic);
         // A replay is wanted, even if a record with its identity was acknowledged.

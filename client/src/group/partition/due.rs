@@ -323,6 +323,17 @@ impl DuePages {
         self.page = None;
     }
 
+    /// Drops the request and the page, which an erasure may have overtaken. The refresh takes erased records out of the
+    /// counts, so that a trim does not report them as lost.
+    pub(super) fn restart(&mut self) {
+        self.running = None;
+        self.abandon_page();
+        self.plan_refresh();
+        if let Some(loss) = &mut self.loss {
+            loss.is_asked = false;
+        }
+    }
+
     /// Ends the page if all its rows are taken.
     pub(super) fn finish_page(&mut self, window: &mut Window<BufferedRecord>) {
         let Some(Page { summary, passes_records, .. }) = self.page.take_if(|page| page.rows.is_empty()) else { return };

@@ -11,8 +11,10 @@
 mod buffered;
 pub(super) mod dedup;
 mod due;
+mod erasures;
 pub(super) mod keyless_warning;
 mod loss;
+pub(super) mod options;
 pub(super) mod probe;
 pub(super) mod reader;
 pub(super) mod solo;
@@ -38,7 +40,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    reader::{BufferedRecord, PartitionReader, ReadOptions},
+    options::ReadOptions,
+    reader::{BufferedRecord, PartitionReader},
     solo::SoloAccess,
     twin::Twin,
 };
@@ -51,7 +54,7 @@ use super::{
 };
 use crate::{
     cluster::watch::TopicWatch,
-    consumer::{ConsumedRecord, Core, FetchedBatch, LogStart, opening::AssignmentEpoch},
+    consumer::{ConsumedRecord, Core, FetchedBatch, LogStart, ReportedErasures, opening::AssignmentEpoch},
     error::ConsumeError,
 };
 
@@ -162,6 +165,7 @@ pub(crate) struct AssignedPartition {
     twin: Twin,
     pub(super) control: Arc<TopicControl>,
     pub(super) log_start: LogStart,
+    pub(super) erasures: ReportedErasures,
     /// Cancelled when the partition is released or lost.
     pub(super) closed: CancellationToken,
     /// Set before the partition opens, if the application stores its offset.
@@ -240,6 +244,7 @@ impl AssignedPartition {
             twin: Twin::default(),
             control,
             log_start: LogStart::default(),
+            erasures: ReportedErasures::default(),
             closed,
             tracker: OnceLock::new(),
             is_announced: AtomicBool::new(false),
@@ -396,6 +401,10 @@ impl AssignedPartition {
             return (Vec::new(), true, PartitionEvents::default());
         };
 
+        if !reader.check_erasures(self, clock) {
+            return (Vec::new(), true, reader.take_events(0));
+        }
+
         let Successors { deliveries, holds_up_key } = reader.window.deliver_successors(last, limit, clock);
         let records = deliveries.into_iter().filter_map(|id| reader.hand_over(id, Turn::Regular, clock)).collect();
         (records, holds_up_key, reader.take_events(0))
@@ -468,9 +477,11 @@ impl AssignedPartition {
         Some(PartitionEvents { urgent: true, ..reader.take_events(0) })
     }
 
-    /// Whether a trim or retention has removed the record from the log.
+    /// Whether a trim or retention has removed a record of the window from the log, or an erasure may have.
     pub(super) fn is_removed(&self, offset: Offset) -> bool {
+        let may_be_erased = |reader: &PartitionReader| reader.erasures.suspects(offset, &self.erasures);
         offset < self.log_start.get()
+            || (self.erasures.changes() > 0 && self.inner.lock().reader.as_ref().is_some_and(may_be_erased))
     }
 
     pub(super) fn revoked(&self, delivery_id: DeliveryId) -> SettleError {
@@ -495,10 +506,11 @@ impl AssignedPartition {
         self.inner.lock().reader.as_mut().map(|reader| access(&mut reader.window))
     }
 
-    /// Gives up the records below the log start, for a caller that can't wait for the application to ask for a record.
+    /// Gives up the removed and the erased records, for a caller that can't wait for the application to ask for a record.
     pub(super) fn drop_removed(&self, clock: &Clock) -> PartitionEvents {
         let mut inner = self.inner.lock();
         let Some(reader) = &mut inner.reader else { return PartitionEvents::default() };
+        reader.check_erasures(self, clock);
         reader.truncate(self.log_start.get(), clock);
         reader.take_events(0)
     }

@@ -31,9 +31,9 @@ pub(in crate::group) use super::buffered::BufferedRecord;
 use super::{
     AssignedPartition, Next, PartitionEvents,
     buffered::{BatchCredit, BatchCursor, new_record, timer_hash},
-    dedup::Dedup,
     due::{DuePages, DueRow},
-    keyless_warning::KeylessWarning,
+    erasures::{ErasureChecks, Outdated},
+    options::ReadOptions,
     solo::SoloAccess,
     timers::TimerChecks,
     twin,
@@ -43,7 +43,6 @@ use crate::{
     decompression::BatchOpener,
     error::ConsumeError,
     group::{
-        callback::StopCondition,
         control::{Dispatcher, Gate, Turn},
         removed::RemovedRecords,
     },
@@ -62,30 +61,6 @@ const DEFERRALS_LOGGED_MIN: u32 = 4;
 /// so the wait for an ordinary handler must be shorter.
 const PARK_AFTER: Duration = Duration::from_millis(500);
 
-/// How a partition's records are read.
-#[derive(Debug)]
-pub(in crate::group) struct ReadOptions {
-    pub(in crate::group) group: String,
-    pub(in crate::group) dedup: Option<Dedup>,
-    pub(in crate::group) keyless_warning: Arc<KeylessWarning>,
-    pub(in crate::group) stop: Option<StopCondition>,
-    /// See [`GroupBuilder::partition_order`](crate::GroupBuilder::partition_order).
-    pub(in crate::group) in_order: bool,
-    /// The largest batch that fits into a dead letter; 0 if dead letters are off.
-    pub(in crate::group) dead_batch_bytes_max: usize,
-}
-
-impl ReadOptions {
-    /// Whether the application's stop condition holds for a record.
-    fn stops_before(&self, owned: &AssignedPartition, view: &RecordView) -> bool {
-        let record = || {
-            ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view.clone())
-                .shown_in(owned.origin.as_ref())
-        };
-        self.stop.as_ref().is_some_and(|stop| stop.call(&record()))
-    }
-}
-
 /// The state that a partition has once it is open.
 #[derive(Debug)]
 pub(super) struct PartitionReader {
@@ -103,6 +78,7 @@ pub(super) struct PartitionReader {
     options: ReadOptions,
     solo: SoloAccess,
     timers: TimerChecks,
+    pub(super) erasures: ErasureChecks,
     due: DuePages,
     /// A record with a delivery time was read, so it matters whether the topic has timers.
     has_read_delayed: bool,
@@ -153,6 +129,7 @@ impl PartitionReader {
             options,
             solo,
             timers: TimerChecks::default(),
+            erasures: ErasureChecks::default(),
             due,
             has_read_delayed: false,
             batches: VecDeque::new(),
@@ -225,6 +202,10 @@ impl PartitionReader {
             return Some("has timers that wait for its key index");
         }
 
+        if self.erasures.is_failing() {
+            return Some("can't learn which of its records are erased");
+        }
+
         if self.due.is_failing() {
             return Some("can't read its delayed records that are due");
         }
@@ -242,6 +223,7 @@ impl PartitionReader {
         let awaits_check = self.window.has_unchecked_timers() && !self.timers.is_failing();
         self.window.is_blocked()
             || awaits_check
+            || (self.erasures.is_running() && !self.erasures.is_failing())
             || self.due.has_due()
             || (!has_fetched && readable_end.is_none_or(|end| self.read_up_to < end))
     }
@@ -252,7 +234,7 @@ impl PartitionReader {
         let readable_end = self.core.one(partition).and_then(|subscription| subscription.lock().readable_end());
         let may_read = !self.window.stops_before(next) && !self.waits_for_earlier();
         let has_unread = may_read && readable_end.is_some_and(|end| next < end);
-        let awaits_broker = self.window.has_unchecked_timers() || self.due.has_due();
+        let awaits_broker = self.window.has_unchecked_timers() || self.due.has_due() || self.erasures.is_running();
         has_unread || self.window.is_blocked() || awaits_broker || self.window.unsettled() > 0
     }
 
@@ -283,6 +265,22 @@ impl PartitionReader {
         let expired = self.dispatcher.tick(&mut self.window, clock);
         expired.iter().for_each(|&offset| self.window.replace(offset, BufferedRecord::detach));
         expired.len() as u64
+    }
+
+    /// See [`ErasureChecks::advance`]. Call this before [`Self::truncate`], which would count an erased record as lost.
+    pub(super) fn check_erasures(&mut self, owned: &AssignedPartition, clock: &Clock) -> bool {
+        self.erasures.advance(owned, &self.core, &mut self.window, clock)
+    }
+
+    /// Drops what was fetched before an erasure and is not in the window. Only the task that calls [`Self::put`] may
+    /// seek, or a batch from before the seek could follow it.
+    fn drop_outdated(&mut self, owned: &AssignedPartition) {
+        let Some(outdated) = self.erasures.take_outdated() else { return };
+        self.dispatcher.drop_duplicates(&mut self.window);
+        self.due.restart();
+        if outdated == Outdated::DuePageAndBatches {
+            self.seek(owned, self.read_up_to, Duration::ZERO);
+        }
     }
 
     /// Gives up the unfinished records below the log start, and counts them.
@@ -319,8 +317,13 @@ impl PartitionReader {
     /// Records are decoded only on demand: the reader alternates between asking the window for a delivery and reading
     /// one more record, until the window delivers, the window is full, or nothing more has been fetched.
     pub(in crate::group) fn next(&mut self, owned: &AssignedPartition, turn: Turn, clock: &Clock) -> Next {
+        let is_checked = self.check_erasures(owned, clock);
+        self.drop_outdated(owned);
         if let Some(notice) = self.report_removed(owned, owned.log_start.get(), clock) {
             return notice;
+        }
+        if !is_checked {
+            return Next::Nothing(self.wake_at(clock));
         }
 
         match self.dispatcher.gate(&mut self.window, turn, clock) {

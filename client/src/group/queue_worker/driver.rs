@@ -7,8 +7,8 @@
 //! With priorities, each rank has its own calls, as if it had its own leaders. A rank counts as empty only while long
 //! polls wait at all its leaders, so that a new urgent record arrives at once.
 //!
-//! While records wait in the worker, the driver asks their leaders for the log starts, so that a trim reaches them. It
-//! also asks the key index about the timers among them, so that a cancel does.
+//! While records wait in the worker, the driver asks their leaders for the log starts, so that a trim or an erasure
+//! reaches them. It also asks the key index about the timers among them, so that a cancel does.
 //!
 //! Invariants: each leader has at most one call that leases for a rank. A long poll carries no settlement, because the
 //! settlement would be confirmed only when the poll ends.
@@ -36,7 +36,7 @@ use crate::{
     keys,
     queue::{
         LeasedRecord, Settle, Settled,
-        exchange::{self, HEDGE_DELAY, PartitionKey, RESPONSE_TIMEOUT},
+        exchange::{self, HEDGE_DELAY, PartitionKey, RESPONSE_TIMEOUT, Removals},
         settle::{FIRST_TIMEOUT, count_fitting, of_partition, wire_settlement},
     },
     resilience::RETRY_BACKOFF,
@@ -72,7 +72,7 @@ enum Event {
     Leased(Route, Vec<ops::SettledPartition>, Vec<LeasedRecord>, Option<ClientError>),
     Settled(Option<NodeId>, Vec<Pending>, Results),
     Renewed(Vec<Renewal>, Results),
-    LogStarts(Result<BTreeMap<PartitionKey, u64>, ClientError>),
+    LogStarts(Result<BTreeMap<PartitionKey, Removals>, ClientError>),
     /// A check of timers has ended: their partition and offsets, when it began, and the versions of their keys.
     TimersChecked(PartitionKey, Vec<u64>, Instant, Result<Vec<Option<u64>>, String>),
     Announced(Option<ClientError>),
@@ -655,7 +655,7 @@ impl Driver {
             }
             Event::Announced(None) => {}
             Event::Announced(Some(error)) => tracing::debug!(%error, "a leader has not noted the worker"),
-            Event::LogStarts(Ok(log_starts)) => worker.state.lock().remove_below(&log_starts, now),
+            Event::LogStarts(Ok(removals)) => worker.state.lock().drop_removed(&removals, now),
             Event::LogStarts(Err(error)) => tracing::debug!(%error, "a leader has not reported its log starts"),
         }
     }

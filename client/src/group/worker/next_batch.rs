@@ -36,7 +36,7 @@ pub(in crate::group) async fn collect(
         let Some(first) = consumer.next().await? else { return Ok(Vec::new()) };
         let mut batch = fill(consumer, &member, first, records_max, wait).await;
 
-        // A trim may have come during the wait.
+        // A trim or an erasure may have come during the wait.
         batch.extract_if(.., |record| record.is_removed()).for_each(Received::give_back);
         if !batch.is_empty() {
             return Ok(batch);

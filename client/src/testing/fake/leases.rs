@@ -126,7 +126,9 @@ impl Leases {
         let mut dropped_offsets = Vec::new();
         for (&offset, job) in &mut self.jobs {
             let is_waiting = matches!(job.phase, Phase::Ready | Phase::Delayed { .. });
-            if offset < log.start && !matches!(job.phase, Phase::Leased { .. }) {
+            if log.is_erased(offset) {
+                self.unavailable.forget(job.record.offset);
+            } else if offset < log.start && !matches!(job.phase, Phase::Leased { .. }) {
                 self.unavailable.forget(job.record.offset);
                 dropped_offsets.push(offset);
             } else if is_waiting && job.times.is_expired(clock.shared_ms) {
@@ -141,6 +143,9 @@ impl Leases {
         for offset in dropped_offsets {
             self.jobs.remove(&offset);
             self.dropped += 1;
+        }
+        if log.erasure_count > 0 {
+            self.jobs.retain(|offset, _| !log.is_erased(*offset));
         }
     }
 

@@ -62,6 +62,11 @@ impl Log {
         self.aborted.contains(&(header.producer_id, header.producer_epoch))
     }
 
+    pub(super) fn is_erased(&self, offset: u64) -> bool {
+        self.erasure_count > 0
+            && self.batch_at(offset).is_some_and(|(header, _)| self.compacted.contains(&header.base_offset.get()))
+    }
+
     /// Stores the marker of a transaction, if it has written here.
     pub(super) fn end_transaction(&mut self, key: TransactionKey, commits: bool, time_ms: i64) {
         if self.open.remove(&key).is_none() {

@@ -8,7 +8,7 @@
 //! | `node`, `access` | servers and their connections; the checks around each call |
 //! | `service`, `publish`, `subscribe` | metadata and records |
 //! | `keys` | reads by key and conditional publishes |
-//! | `schedule` | the index of due times |
+//! | `schedule`, `deliveries` | the index of due times; the search for erased records |
 //! | `admin`, `growth`, `racks`, `policies` | topics and the cluster |
 //! | `groups`, `members` | assignments and commits; the members' calls |
 //! | `queues`, `leases`, `queue_settings` | the calls of queues; one partition of a queue; its settings |
@@ -21,6 +21,7 @@
 mod access;
 mod admin;
 mod clock;
+mod deliveries;
 mod faults;
 mod groups;
 mod growth;

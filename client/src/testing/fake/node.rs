@@ -10,7 +10,7 @@ use std::{convert::Infallible, future::ready, io, sync::Arc, time::Duration};
 use busbar_proto::{
     limits,
     ops::{
-        acls_server::AclsServer, canaries_server::CanariesServer, group_offsets_server::GroupOffsetsServer,
+        acls_server::AclsServer, canaries_server::CanariesServer, deliveries_server::DeliveriesServer, group_offsets_server::GroupOffsetsServer,
         placement_server::PlacementServer, policies_server::PoliciesServer, queues_server::QueuesServer,
         topics_server::TopicsServer, transactions_server::TransactionsServer,
     },
@@ -81,6 +81,7 @@ impl Node {
             .add_service(broker)
             .add_service(KeysServer::new(service.clone()).max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX))
             .add_service(ScheduleServer::new(service.clone()))
+            .add_service(DeliveriesServer::new(service.clone()))
             .add_service(TopicsServer::new(service.clone()))
             .add_service(TransactionsServer::new(service.clone()))
             .add_service(PoliciesServer::new(service.clone()))

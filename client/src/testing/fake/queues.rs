@@ -265,8 +265,9 @@ impl State {
                     }
 
                     let clock = self.queue_clock(&request.group);
-                    let Some((leases, _)) = self.leases(&request.group, &key) else { continue };
+                    let Some((leases, log)) = self.leases(&request.group, &key) else { continue };
                     leased = leases.lease(&mut room, &clock);
+                    leased.erasure_count = log.erasure_count;
                     round.wake_at = round.wake_at.into_iter().chain(leases.wake_at()).min();
                 }
                 Err(refusal) => leased.error = Some(partition_error(refusal)),
@@ -352,7 +353,8 @@ impl Queues for Service {
         for wire in &request.log_starts_of {
             let mut state = self.shared.state.lock();
             let led = state.by_id(&wire.topic_id, wire.partition).ok().filter(|it| it.leader == self.node);
-            response.log_starts.push(led.map_or(0, |partition| partition.log.start));
+            response.log_starts.push(led.as_ref().map_or(0, |partition| partition.log.start));
+            response.erasure_counts.push(led.map_or(0, |partition| partition.log.erasure_count));
         }
 
         let mut changes = self.shared.changes.subscribe();

@@ -81,6 +81,8 @@ pub(crate) struct Partition {
     pub(crate) key_read_faults: VecDeque<Reason>,
     /// The offsets that histories leave out. The fake erases nothing, so only a test sets them.
     pub(crate) erased: BTreeSet<u64>,
+    /// If set, the leader can't tell members which records are erased.
+    pub(crate) lags_behind_erasures: bool,
     pub(crate) keys: keys::KeyIndex,
     pub(crate) due: super::schedule::DueIndex,
     /// Bytes of batches sent to subscriptions.

@@ -3,7 +3,7 @@
 //! to give it back untried.
 //!
 //! A record is *unstarted* while it is buffered, or held for a handler that has not begun, as in a batch that fills. A
-//! trim must keep such a record from starting, and so must the cancel of a timer.
+//! trim must keep such a record from starting, and so must an erasure and the cancel of a timer.
 //!
 //! A leader sets `is_isolated` on a suspect. Such a solo record is handled alone, so that another crash can be blamed
 //! on it.
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::{demand::Demand, timer::Timer};
 use crate::{
     group::priority::RankOrder,
-    queue::{LeasedRecord, Receipt, Settle, Settled, exchange::PartitionKey},
+    queue::{LeasedRecord, Receipt, Settle, Settled, exchange::{PartitionKey, Removals}},
 };
 
 /// A record that was leased ahead is released if the application has not taken it by then.
@@ -56,7 +56,8 @@ struct Held {
     timer: Option<Timer>,
     is_solo: bool,
     arrived_at: Instant,
-    /// The record is below its partition's log start.
+    erasure_count: u64,
+    /// The record is below its partition's log start, or was leased before an erasure.
     is_removed: bool,
     /// The end of the lease, and the end that the application has asked for.
     until: Instant,
@@ -306,6 +307,7 @@ impl State {
             timer,
             is_solo,
             arrived_at,
+            erasure_count: leased.erasure_count,
             is_removed: false,
             until,
             wanted: until,
@@ -367,15 +369,18 @@ impl State {
         old.map(|(receipt, _)| receipt.key()).collect()
     }
 
-    /// Releases the buffered records below the log starts, and marks the held ones. Their leader drops and counts the
-    /// records that it gets back.
-    pub(super) fn remove_below(&mut self, log_starts: &BTreeMap<PartitionKey, u64>, now: Instant) {
-        let is_below = |receipt: &Receipt| log_starts.get(&receipt.key()).is_some_and(|start| receipt.offset < *start);
+    /// Releases the buffered records that are below the log start or were leased before an erasure, and marks the held
+    /// ones. Their leader leases again only those that are still stored.
+    pub(super) fn drop_removed(&mut self, removals: &BTreeMap<PartitionKey, Removals>, now: Instant) {
+        let may_be_gone = |receipt: &Receipt, erasure_count: u64| {
+            let removed = removals.get(&receipt.key());
+            removed.is_some_and(|removed| receipt.offset < removed.log_start || erasure_count < removed.erasure_count)
+        };
         for held in self.held.values_mut() {
-            held.is_removed |= is_below(&held.receipt);
+            held.is_removed |= may_be_gone(&held.receipt, held.erasure_count);
         }
 
-        self.release_where(|buffered| is_below(&buffered.leased.receipt), now);
+        self.release_where(|buffered| may_be_gone(&buffered.leased.receipt, buffered.leased.erasure_count), now);
     }
 
     fn release_where(&mut self, must_go: impl Fn(&Buffered) -> bool, now: Instant) {
@@ -388,7 +393,7 @@ impl State {
         }
     }
 
-    /// Whether a held record must not start: it is below the log start, or is a timer without a valid check.
+    /// Whether a held record must not start: it may have left the log, or is a timer without a valid check.
     pub(super) fn is_removed(&self, id: u64, now: Instant) -> bool {
         let Some(held) = self.held.get(&id) else { return false };
         held.is_removed || held.timer.as_ref().is_some_and(|timer| !timer.may_start(now))

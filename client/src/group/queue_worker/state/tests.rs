@@ -25,6 +25,7 @@ fn leased(offset: u64, is_isolated: bool) -> LeasedRecord {
         lease: LEASE,
         last_failure: None,
         is_isolated,
+        erasure_count: 0,
     }
 }
 
