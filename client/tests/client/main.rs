@@ -21,6 +21,7 @@ mod data_loss;
 mod dead_letters;
 mod deadlines;
 mod delivery;
+mod erasures;
 mod everyday;
 mod fake;
 mod group_chaos;

@@ -343,6 +343,26 @@ fn a_wrong_target_or_another_requests_salt_is_refused() {
 }
 
 #[test]
+fn a_topics_count_rises_only_when_it_loses_more_and_outlives_the_rule() {
+    let mut cluster = cluster();
+    let counts = |cluster: &Cluster| [LOCAL, UPLOADED].map(|topic| cluster.0.erasures().count(topic));
+    let id = cluster.add(1, LOCAL, false, ranges(LOCAL, 0..1));
+    cluster.add(1, LOCAL, false, ranges(LOCAL, 0..1));
+    cluster.restart(id);
+    assert_eq!(counts(&cluster), [1, 0]);
+
+    cluster.add(1, LOCAL, false, ranges(LOCAL, 0..2));
+    cluster.close(id);
+    cluster.erase(ErasureCommand::Forget { now_ms: CLOSED_MS + limits::ERASURE_RULE_MS }).unwrap();
+    assert_eq!(counts(&cluster), [2, 0]);
+
+    cluster.add(2, LOCAL, false, ranges(LOCAL, 2..3));
+    cluster.add(2, LOCAL, false, ranges(UPLOADED, 0..1));
+    assert_eq!(counts(&cluster), [3, 1]);
+    assert_survives_encoding(&cluster.0);
+}
+
+#[test]
 fn a_rule_is_forgotten_only_when_it_is_closed_and_old() {
     let mut cluster = cluster();
     let open = cluster.add(1, LOCAL, false, keys(LOCAL, 2));

@@ -2,7 +2,10 @@
 
 use busbar_broker::{
     partition::reader::Isolation,
-    service::keys::{GetKeys, KeyHistory},
+    service::{
+        fetch::{BatchSupport, ClientSupport, Credit, FetchEvent, FetchRequest, FetchSink, StartAt},
+        keys::{GetKeys, KeyHistory},
+    },
 };
 use busbar_machine::{
     catalog::{Cleanup, TrashCommand},
@@ -10,8 +13,8 @@ use busbar_machine::{
 };
 use busbar_proto::{
     Reason, Refusal, batch,
-    limits::{ERASE_KEY_BYTES_MAX, ERASE_KEYED_RECORDS_MAX, ERASE_KEYS_MAX, ERASE_RANGES_MAX},
-    ops::{EraseRequest, EraseResponse, ErasedRange, ErasureReceipt},
+    limits::{ERASE_KEY_BYTES_MAX, ERASE_KEYED_RECORDS_MAX, ERASE_KEYS_MAX, ERASE_RANGES_MAX, FIND_ERASED_OFFSETS_MAX},
+    ops::{EraseRequest, EraseResponse, ErasedRange, ErasureReceipt, FindErasedRequest},
     partition_of_key,
 };
 
@@ -554,5 +557,88 @@ async fn nothing_is_erased_below_level_15() {
     let refusal = site.ask(&by_key(TOPIC, &["a"])).await.unwrap_err();
     assert!(refusal.message.contains("level 15"), "{refusal}");
     assert_eq!(site.read(TOPIC, 0).await, "0:a=1");
+    node.shutdown().await;
+}
+
+/// The count of erasures that a subscription without credit has reported last.
+#[derive(Default)]
+struct ReportedCount(tokio::sync::watch::Sender<Option<u64>>);
+
+impl FetchSink for ReportedCount {
+    type EventSlot = ();
+    type Reservation = ();
+    type Turn = ();
+
+    async fn take_turn(&self, _: usize) {}
+
+    async fn wait_for_memory(&self) {}
+
+    async fn slot(&self) {}
+
+    fn reserve(&self, _: usize) {}
+
+    fn put(&self, (): (), _: FetchEvent, _: Option<Offset>, _: usize, (): &()) -> bool {
+        panic!("records were sent without credit");
+    }
+
+    async fn send(&self, event: FetchEvent) -> bool {
+        if let FetchEvent::Opened { erasure_count, .. } = event {
+            self.0.send_replace(Some(erasure_count));
+        }
+        true
+    }
+
+    async fn closed(&self) {
+        std::future::pending::<()>().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_hears_of_an_erasure_and_learns_which_of_its_records_are_gone() {
+    let (node, site) = Site::start(1, TopicConfig::default()).await;
+    site.put(TOPIC, 0, &["alice=1", "bob=2", "alice=3"]).await;
+    site.put(TOPIC, 0, &["alice=4"]).await;
+    site.put(TOPIC, 0, &["bob=5"]).await;
+    let fetch = &site.broker().fetch;
+    let find = async |offsets: Vec<u64>, erasure_count: u64| {
+        let mut request = FindErasedRequest::default();
+        request.offsets = offsets;
+        request.erasure_count = erasure_count;
+        let found = fetch.find_erased(&CONTEXT, TOPIC, &request).await;
+        found.map(|found| (found.erased, found.checked)).map_err(|refusal| refusal.reason)
+    };
+    assert_eq!(find(vec![0, 1, 3], 0).await, Ok((vec![], 3)));
+    assert_eq!(find(vec![0], 1).await, Err(Reason::Overloaded));
+
+    let request = FetchRequest {
+        topic: TOPIC,
+        partition: PartitionId::new(0),
+        from: StartAt::Earliest,
+        filter: None,
+        limit: None,
+        any_replica: false,
+        support: ClientSupport { batches: BatchSupport { thinned: true, large: true }, log_starts: true },
+    };
+    let credit = Credit::default();
+    let reported = ReportedCount::default();
+    let member = async {
+        let hears = async |count: u64| (*reported.0.borrow() == Some(count)).then_some(());
+        eventually("the subscription opens", async || hears(0).await).await;
+        let id = site.ask(&by_key(TOPIC, &["alice"])).await.unwrap().id;
+        eventually("the erasure is reported", async || hears(1).await).await;
+        assert_eq!(find(vec![0, 1, 3, 4], 1).await, Ok((vec![0, 3], 4)));
+        id
+    };
+    let id = tokio::select! {
+        biased;
+        ended = fetch.subscribe(&CONTEXT, request, &credit, &reported) => panic!("the subscription ended: {ended:?}"),
+        id = member => id,
+    };
+
+    site.receipt(id, |receipt| receipt.is_complete).await;
+    assert_eq!(find(vec![1, 2, 3, 4], 1).await, Ok((vec![2, 3], 4)));
+    for offsets in [vec![1, 1], vec![u64::MAX], (0..=FIND_ERASED_OFFSETS_MAX as u64).collect()] {
+        assert_eq!(find(offsets, 1).await, Err(Reason::InvalidArgument));
+    }
     node.shutdown().await;
 }

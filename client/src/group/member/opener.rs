@@ -29,10 +29,7 @@ use crate::{
     error::ClientError,
     group::{
         partition::{
-            AssignedPartition, PartitionEvents,
-            options::ReadOptions,
-            reader::BufferedRecord,
-            solo::SoloAccess,
+            AssignedPartition, PartitionEvents, options::ReadOptions, reader::BufferedRecord, solo::SoloAccess,
         },
         stored_offsets::Lookup,
     },

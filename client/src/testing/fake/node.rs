@@ -10,9 +10,9 @@ use std::{convert::Infallible, future::ready, io, sync::Arc, time::Duration};
 use busbar_proto::{
     limits,
     ops::{
-        acls_server::AclsServer, canaries_server::CanariesServer, deliveries_server::DeliveriesServer, group_offsets_server::GroupOffsetsServer,
-        placement_server::PlacementServer, policies_server::PoliciesServer, queues_server::QueuesServer,
-        topics_server::TopicsServer, transactions_server::TransactionsServer,
+        acls_server::AclsServer, canaries_server::CanariesServer, deliveries_server::DeliveriesServer,
+        group_offsets_server::GroupOffsetsServer, placement_server::PlacementServer, policies_server::PoliciesServer,
+        queues_server::QueuesServer, topics_server::TopicsServer, transactions_server::TransactionsServer,
     },
     v1::{
         admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer, keys_server::KeysServer,

@@ -22,7 +22,10 @@ use tokio::time::Instant;
 use super::{demand::Demand, timer::Timer};
 use crate::{
     group::priority::RankOrder,
-    queue::{LeasedRecord, Receipt, Settle, Settled, exchange::{PartitionKey, Removals}},
+    queue::{
+        LeasedRecord, Receipt, Settle, Settled,
+        exchange::{PartitionKey, Removals},
+    },
 };
 
 /// A record that was leased ahead is released if the application has not taken it by then.
