@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import entry, keys, memory, neighbours, partitions, push, reads, remote, topics, width
+from . import entry, erasure, keys, memory, neighbours, partitions, push, reads, remote, topics, width
 from .lab import Lab
 
 
@@ -28,6 +28,8 @@ EXPERIMENTS = {
     "partitions-trickle": Experiment("200 records/s over many partitions", partitions.trickle),
     "topics-many": Experiment("many small topics", topics.many, repeats=False),
     "keys-many": Experiment("a key index with many keys of 200 B", keys.many, seconds=3, repeats=False),
+    "erase-alone": Experiment("erase 1,000 keys in 2 GB", erasure.alone, repeats=False),
+    "erase-load": Experiment("the same beside half of full load", erasure.beside_publishers, seconds=60, repeats=False),
     "reads-tail": Experiment("tail subscribers of 1,000 records/s of 16 KiB", reads.tail, seconds=10),
     "reads-cold": Experiment("1,000 records/s beside a reader of a cold backlog", reads.cold, seconds=300),
     "reads-lag": Experiment("a cold reader of 16 partitions beside writes at 60 % of the peak", reads.lag),
