@@ -40,6 +40,7 @@ async fn find(cluster: &Cluster, name: &str) -> Result<Option<v1::Topic>, Client
 pub(crate) async fn create_derived(cluster: &Cluster, name: &str, options: &TopicOptions) -> Result<(), ClientError> {
     let mut request = options.to_request(name.to_owned());
     // The origin decides whether such a topic is uploaded. The default would upload what has opted out of the backup.
+    // This entry also tells the broker that no user has chosen the retention.
     request.stated.push(REMOTE_STORAGE.to_owned());
     create(cluster, &request, options.expected_replicas()).await.map(drop)
 }

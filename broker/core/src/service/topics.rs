@@ -9,7 +9,11 @@ use busbar_machine::catalog::{
     Reconfiguration, ReplicaChange, Role, Topic, TopicConfig, TopicKind,
 };
 use busbar_macros::boxed;
-use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
+use busbar_proto::{
+    NodeId, Reason, Refusal, TopicId, TopicName, limits,
+    topic_configs::{RETENTION_MS, means_forever},
+    v1,
+};
 
 use super::{
     audit::Changes,
@@ -178,14 +182,15 @@ impl TopicHandler {
     }
 
     /// Authorizes a creation. A right to create that only follows from other rights does not include the choice of
-    /// nodes, Raft groups or properties.
+    /// nodes, Raft groups or properties, except the retention that a dead-letter topic has anyway.
     async fn authorize_creation(
         &self,
         context: &RequestContext,
         name: &TopicName,
         wanted: &NewTopic,
     ) -> Result<(), Refusal> {
-        if wanted.assignments.is_empty() && wanted.properties.is_empty() && wanted.raft_groups.is_none() {
+        let is_plain = wanted.properties.iter().all(|(config, value)| config == RETENTION_MS && means_forever(value));
+        if wanted.assignments.is_empty() && is_plain && wanted.raft_groups.is_none() {
             return require_creation(&self.authorizer, context, name.as_str(), wanted.partitions, &wanted.config).await;
         }
         self.authorizer.require(context, Access::CreateCustomTopic(name.as_str())).await

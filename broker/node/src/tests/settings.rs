@@ -289,6 +289,15 @@ async fn an_open_node_refuses_a_file_with_a_new_kafka_acl_before_it_changes_anyt
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn forever_is_a_change_for_dead_letters_without_a_stated_retention() {
+    let node = single_node().await;
+    apply(&node, "topics: {t: {}, t.dlq: {}, u: {}, u.dlq: {retention: forever}}", "").await.unwrap();
+    let file = "topics: {t: {retention: forever}, t.dlq: {retention: forever}, u.dlq: {retention: forever}}";
+    assert_eq!(subjects(&node, file, "").await, ["topic t.dlq"]);
+    assert!(subjects(&node, file, "").await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_file_raises_a_batch_limit_and_changes_the_dead_letter_topic() {
     let node = single_node().await;
     apply(&node, "topics: {t: {}, t.dlq: {retention: 1d}}", "").await.unwrap();

@@ -11,7 +11,7 @@ use busbar_proto::{
     limits::{BATCH_BYTES_DEFAULT, LARGE_BATCH_BYTES_MAX},
     topic_configs::{
         BACKUP, HISTORY_TRUNCATED, IGNORED_CONFIGS, KEY_INDEX, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS,
-        MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_GROUPS, TIMERS, UPLOAD_WITHIN_MS,
+        MATCH_PATTERNS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_GROUPS, RETENTION_MS, TIMERS, UPLOAD_WITHIN_MS,
     },
 };
 
@@ -131,7 +131,8 @@ impl Settings {
         partition_bytes: u64,
         reporter: &dyn Reporter,
     ) -> anyhow::Result<()> {
-        let mut changes = BTreeMap::from([MATCH_PATTERNS, MAX_MESSAGE_BYTES].map(|name| (name.to_owned(), None)));
+        let while_open = [MATCH_PATTERNS, MAX_MESSAGE_BYTES, RETENTION_MS];
+        let mut changes = BTreeMap::from(while_open.map(|name| (name.to_owned(), None)));
         if self.has_timers() {
             // Compaction takes over. A release that does not know the config would refuse its removal.
             let entries = admin.topic_configs().describe(name).await?;

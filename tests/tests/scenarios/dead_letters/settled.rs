@@ -102,6 +102,14 @@ async fn each_dead_letter_follows_its_own_origin_unless_a_retention_is_stated() 
         run(&busbar, &format!("dlq discard {topic}.dlq --partition 0 --offset 0")).await?;
         run(&busbar, &format!("topic trim {topic} --partition 0 --before 1")).await?;
     }
+    run(&busbar, "topic create created.dlq --replicas 1 --retention 0").await?;
+    let file = b"topics: {filed.dlq: {replicas: 1, retention: forever}}";
+    busbar.run_with_input(&["apply", "-f", "-"], file).await?.success()?;
+    for topic in ["created", "filed"] {
+        give_up(&busbar, topic, topic, "").await?;
+        run(&busbar, &format!("dlq discard {topic}.dlq --partition 0 --offset 0")).await?;
+        run(&busbar, &format!("topic trim {topic} --partition 0 --before 1")).await?;
+    }
     for (offset, topic) in ["kept", "trimmed"].into_iter().enumerate() {
         give_up(&busbar, topic, topic, " --dead-letter failed").await?;
         run(&busbar, &format!("dlq discard failed --partition 0 --offset {offset}")).await?;
@@ -110,7 +118,8 @@ async fn each_dead_letter_follows_its_own_origin_unless_a_retention_is_stated() 
 
     // The earlier trims have had a round by then.
     wait_for_letters(&client, "failed", &["kept"]).await?;
-    wait_for_letters(&client, "limited.dlq", &["limited"]).await?;
-    wait_for_letters(&client, "forever.dlq", &["forever"]).await?;
+    for topic in ["limited", "forever", "created", "filed"] {
+        wait_for_letters(&client, &format!("{topic}.dlq"), &[topic]).await?;
+    }
     cluster.finish().await
 }

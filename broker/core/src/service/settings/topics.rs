@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::{
     Access, Catalog, Cleanup, Command, DerivedTopic, Durability, FeatureLevel, Growth, MATCH_PATTERNS, NewTopic,
-    Operation, ReplicaChange, Topic, TopicConfig, TopicKind,
+    Operation, ReplicaChange, Role, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, derived::origin_of_replies, limits, topic_configs::group_list};
 
@@ -32,6 +32,7 @@ use crate::{
     service::{
         Broker, RequestContext, derived_topics,
         loss::{Consent, effects},
+        settled::keeps_copies,
         topic_configs::{TopicConfigs, defaults::TopicDefaults, keys},
         validate,
     },
@@ -85,6 +86,9 @@ impl TopicSpec {
         let config = &topic.config;
         let mut others = other_configs(&TopicConfigs::of(node, topic));
         others.extend(config.keeps_last_record.map(|keeps| (keys::KEEP_LAST_RECORD.to_owned(), keeps.to_string())));
+        // For these topics, `forever` would state more than is in force: that settled copies stay too.
+        let holds_copies = matches!(Role::of_name(topic.name.as_str()), Some((Role::DeadLetters | Role::Replays, _)));
+        let has_retention = !holds_copies || keeps_copies(topic);
         Self {
             partitions: Some(topic.partition_count()),
             replicas: Some(config.replicas),
@@ -92,7 +96,7 @@ impl TopicSpec {
             cleanup: Some(config.cleanup),
             key_index: Some(config.key_index),
             store: None,
-            retention: Some(TimeLimit(config.retention_ms)),
+            retention: has_retention.then_some(TimeLimit(config.retention_ms)),
             retention_bytes: Some(SizeLimit(config.retention_bytes)),
             retention_groups: Some(topic.retention_groups().map(str::to_owned).collect()),
             retention_min_age: config.retention_min_age_ms.map(|ms| Time(Some(ms))),
@@ -104,7 +108,7 @@ impl TopicSpec {
         }
     }
 
-    /// A topic's settings without the keys that a new topic would get anyway. The retention is always included.
+    /// A topic's settings without the keys that a new topic would get anyway. The retention is kept.
     fn brief(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
         let all = Self::of(node, &catalog.resolved(topic));
         let defaults = super::defaults::export(catalog);
@@ -328,6 +332,9 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
     let mut properties = other_configs(&configs);
     let groups = configs.overrides().get(keys::RETENTION_GROUPS).filter(|list| !list.is_empty());
     properties.extend(groups.map(|list| (keys::RETENTION_GROUPS.to_owned(), list.clone())));
+    // Nor do the settings show a stated `forever`, which keeps settled dead letters.
+    let forever = spec.retention.filter(|limit| limit.0.is_none());
+    properties.extend(forever.map(|limit| (keys::RETENTION_MS.to_owned(), limit.to_config())));
     let wanted = NewTopic {
         partitions: spec.partitions.unwrap_or(1),
         config: spec.settings(&configs)?,

@@ -108,7 +108,7 @@ fn journals(catalog: &Catalog) -> BTreeMap<TopicId, Source> {
 }
 
 /// Whether a user has stated the topic's retention, which then wins. A quiet erasure can't serve a key index.
-fn keeps_copies(topic: &Topic) -> bool {
+pub(super) fn keeps_copies(topic: &Topic) -> bool {
     let config = &topic.config;
     let has_limit = config.retention_ms.is_some() || config.retention_bytes.is_some() || config.follows_groups();
     let is_forever = topic.stated.keeps_all || topic.properties.get(RETENTION_MS).is_some_and(|ms| means_forever(ms));

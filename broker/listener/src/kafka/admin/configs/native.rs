@@ -9,6 +9,7 @@ use busbar_machine::catalog::{Access, NewTopic, Operation, Topic, TopicConfig};
 use busbar_proto::{
     Refusal, TopicName,
     ops::{AlterTopicConfigsRequest, TopicConfigChange, TopicConfigEntry, TopicConfigList},
+    topic_configs::{REMOTE_STORAGE, RETENTION_MS},
 };
 
 use super::{Entry, Source, configs_of, keys::items, report_ignored, topic_entries};
@@ -30,17 +31,26 @@ pub(crate) async fn configure_with_defaults(
         let default = defaults.replicas().unwrap_or(wanted.config.replicas);
         wanted.config.replicas = broker.topics.unstated_replicas(name, default);
     }
-    if changes.is_empty() && defaults.is_empty() {
-        return Ok(wanted);
+    if !changes.is_empty() || !defaults.is_empty() {
+        wanted = complete(broker, wanted, changes, |configs| defaults.fill(name.as_str(), configs, stated))?;
     }
-
-    let mut wanted = complete(broker, wanted, changes, |configs| defaults.fill(name.as_str(), configs, stated))?;
     // Without explicit configs, `wanted.config` holds every value. Keeping properties would needlessly require the
     // right to manage the topic.
     if changes.is_empty() {
         wanted.properties.clear();
     }
+
+    // The settings can't show that a user has chosen "forever", which also keeps settled dead letters.
+    if wanted.config.retention_ms.is_none() && is_retention_chosen(stated) {
+        wanted.properties.entry(RETENTION_MS.to_owned()).or_insert_with(|| "-1".to_owned());
+    }
     Ok(wanted)
+}
+
+/// A client that creates a derived topic by itself states a retention too, but only to ward off the defaults. No other
+/// request names the remote storage in `stated`.
+fn is_retention_chosen(stated: &[String]) -> bool {
+    stated.iter().any(|it| it == RETENTION_MS) && stated.iter().all(|it| it != REMOTE_STORAGE)
 }
 
 /// Applies `changes` to a new topic, lets `fill` add defaults, and checks the result.
