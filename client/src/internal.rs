@@ -6,6 +6,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 pub use busbar_delivery::{
     carry::{Carried, Translation},
     progress::{self, Progress},
+    queue_state,
     times::Times,
 };
 use busbar_proto::{Refusal, batch::FlatRecord, ops, v1};

@@ -146,6 +146,41 @@ async fn a_group_loses_nothing_that_was_gone_before_it_added_a_pattern() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_queues_run_fails_only_for_a_loss_during_it() -> anyhow::Result<()> {
+    let node = Node::start(&[("retention.check_interval_ms", "100")], TopicOptions::default()).await?;
+    node.run("pub t lost --delay 1h").await?.success()?;
+    let wait_for_drops = async |records: u64| {
+        for name in ["strict", "lenient"] {
+            eventually(Duration::from_secs(60), "the queue has a worker, and has counted its loss", || async {
+                let described = node.client.queue(name).describe().await?;
+                ensure!(!described.workers.is_empty(), "{name} has no worker");
+                ensure!(described.partitions.iter().any(|it| it.dropped == records), "{described:?}");
+                Ok(())
+            })
+            .await?;
+        }
+        anyhow::Ok(())
+    };
+    let losing = async {
+        wait_for_drops(0).await?;
+        node.run("topic trim t --partition 0 --before 1").await?.success()?;
+        wait_for_drops(1).await?;
+        node.run("pub t kept").await?.success().map(drop)
+    };
+
+    let strict = node.run("sub t --group strict --queue -n 1");
+    let lenient = node.run("sub t --group lenient --queue -n 1 --skip-removed");
+    let (strict, lenient, ()) = tokio::try_join!(strict, lenient, losing)?;
+    assert_eq!((strict.code, strict.stdout.as_str()), (Some(1), "kept\n"), "{strict:?}");
+    ensure!(strict.stderr.contains("--skip-removed"), "{strict:?}");
+    lenient.success()?;
+
+    node.run("pub t later").await?.success()?;
+    node.run("sub t --group strict --queue -n 1").await?.success()?;
+    node.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_run_with_an_end_fails_once_after_a_loss_and_why_remembers_it() -> anyhow::Result<()> {
     let node = Node::start(&[], TopicOptions::default()).await?;
     node.publish(["done", "lost"].into_iter().map(Record::new)).await?;

@@ -27,7 +27,7 @@ use serde::Serialize;
 
 use super::{
     Args, conflicts, decoder::Decoder, ending, handler::Handler, idle::IdleCheck, matched, mistakes, notices::Notices,
-    pipe::Pipe, until::Limit,
+    pipe::Pipe, queue_losses::QueueLosses, until::Limit,
 };
 use crate::{
     availability,
@@ -227,10 +227,16 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
             builder = Limit::apply_all(&limits, builder);
         }
         let topics: Vec<_> = limits.iter().map(|limit| limit.topic).collect();
+        let watches_losses = args.group.queue && args.has_end() && !args.skip_removed;
+        // A failure is left to the join, which explains it better.
+        let mut losses = if watches_losses { QueueLosses::read(&client, group.as_str()).await.ok() } else { None };
         let consumer = availability::diagnosed(&client, &topics, builder.build().await).await?;
-        anyhow::Ok((consumer, limits))
+        if watches_losses && losses.is_none() {
+            losses = Some(QueueLosses::read(&client, group.as_str()).await?);
+        }
+        anyhow::Ok((consumer, limits, losses))
     };
-    let (consumer, limits) = tokio::select! {
+    let (consumer, limits, queue_losses) = tokio::select! {
         biased;
         () = signals.next() => return args.interrupted().map(|()| ExitCode::SUCCESS),
         joined = joining => joined.map_err(conflicts::blame_flags)?,
@@ -274,6 +280,9 @@ pub(super) async fn run(args: Args, decoder: Decoder, mut signals: ShutdownSigna
         require_no_retry(&failed, &member).await?;
     }
     require_no_loss(&args, lost.load(Ordering::Relaxed))?;
+    if let Some(losses) = queue_losses {
+        losses.require_no_more(&client, group.as_str()).await?;
+    }
 
     if done == 0 && args.until.is_some() {
         mistakes::check_filter(&client, &args).await;

@@ -17,6 +17,7 @@ mod mistakes;
 mod notices;
 mod pipe;
 pub(crate) mod priority;
+mod queue_losses;
 mod selector;
 mod until;
 
@@ -97,8 +98,9 @@ pub(crate) struct Args {
     /// Go on with a warning if a trim or retention has removed the next records [default: exit with 1, except with
     /// --from latest]
     ///
-    /// A group always goes on. Without this flag, a run with --until, --idle or --count then exits with 1 at its end.
-    #[arg(long, conflicts_with = "queue")]
+    /// A group or queue always goes on. Without this flag, a run with --until, --idle or --count then exits with 1 at
+    /// its end.
+    #[arg(long)]
     skip_removed: bool,
     /// Only this partition [default: all; records are ordered within a partition]
     #[arg(long, value_name = "N", conflicts_with = "group")]

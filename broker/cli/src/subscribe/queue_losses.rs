@@ -1,0 +1,53 @@
+//! Tells whether a queue has lost records to a trim or retention during a run. The partitions' leaders pass such records,
+//! so no worker sees them.
+//!
+//! The queue's count of dropped records won't do, because it includes those that expired or were given up.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use busbar_client::{
+    Client, Reason, Staleness,
+    internal::queue_state::{Removed, SavedQueue},
+};
+use busbar_proto::Offset;
+
+/// What a queue has lost so far, by topic and partition.
+pub(super) struct QueueLosses(BTreeMap<(String, u32), Removed>);
+
+impl QueueLosses {
+    pub(super) async fn read(client: &Client, queue: &str) -> anyhow::Result<Self> {
+        let partitions = match Staleness::allow(client.admin().describe_group(queue)).await {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => Vec::new(),
+            described => described.context("can't tell whether the queue has lost records")?.partitions,
+        };
+
+        let mut losses = BTreeMap::new();
+        for partition in partitions {
+            let Some(committed) = partition.committed else { continue };
+            if SavedQueue::is_version_5(&committed.state) {
+                let saved = SavedQueue::decode(Offset::new(committed.offset), &committed.state, 0);
+                let saved = saved.context("can't decode the queue's state")?;
+                losses.insert((partition.topic, partition.partition), saved.removed);
+            }
+        }
+        Ok(Self(losses))
+    }
+
+    /// Fails if the queue has lost more since, because a script would take the run for complete.
+    pub(super) async fn require_no_more(&self, client: &Client, queue: &str) -> anyhow::Result<()> {
+        let none = Removed::default();
+        let current = Self::read(client, queue).await?;
+        for (key, now) in &current.0 {
+            let before = self.0.get(key).unwrap_or(&none);
+            let has_grown = now.inexact_end > before.inexact_end || now.exact.without(&before.exact).count() > 0;
+            let (topic, partition) = key;
+            anyhow::ensure!(
+                !has_grown,
+                "a trim or retention removed records of {topic}/{partition} before the queue had finished them; the \
+                 queue has gone on behind them, and --skip-removed accepts that"
+            );
+        }
+        Ok(())
+    }
+}
