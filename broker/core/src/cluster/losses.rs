@@ -8,6 +8,9 @@
 //! The pending part follows from the commit and the log start. So an abandoned group costs no proposal while retention
 //! goes on.
 //!
+//! A removed offset no longer shows whether it had a record. So the markers and aborted records at which a group stands
+//! are noted beforehand. Other offsets without a record count as lost.
+//!
 //! Invariant: a pending loss is recorded before a commit or a reset passes it.
 
 use std::collections::BTreeMap;
@@ -30,7 +33,9 @@ pub(crate) fn count(recorded: &Loss, committed: Option<&Committed>, bounds: Opti
 
 /// `None` if the log start has not passed the commit since the loss was recorded.
 fn with_pending(recorded: &Loss, committed: &Committed, bounds: LagBounds) -> Option<Loss> {
-    let start = committed.offset.max(recorded.end);
+    let counted = committed.offset.max(recorded.end);
+    let (unreadable_start, unreadable_end) = recorded.unreadable;
+    let start = if counted >= unreadable_start { counted.max(unreadable_end) } else { counted };
     if start >= bounds.log_start {
         return None;
     }
@@ -54,7 +59,17 @@ fn with_pending(recorded: &Loss, committed: &Committed, bounds: LagBounds) -> Op
         end: bounds.log_start,
         inexact_end: inexact_ends.fold(recorded.inexact_end, Offset::max),
         ranges,
+        unreadable: recorded.unreadable,
     })
+}
+
+/// The loss with a note that only markers and aborted records follow the commit; `None` if that is not so, or is noted.
+fn with_unreadable(recorded: Option<&Loss>, committed: Offset, bounds: LagBounds) -> Option<Loss> {
+    // The readable end says nothing about removed offsets.
+    let stands_there = (bounds.readable_end.max(bounds.log_start)..bounds.last_stable).contains(&committed);
+    let unreadable = (committed, bounds.last_stable);
+    let is_new = recorded.is_none_or(|loss| loss.unreadable < unreadable);
+    (stands_there && is_new).then(|| Loss { unreadable, ..recorded.cloned().unwrap_or_default() })
 }
 
 /// Records a group's pending losses in `partitions`. Each comes with a log start that a member has seen, because the
@@ -80,6 +95,10 @@ pub(crate) async fn record(node: &LocalNode, shard: &Shard, name: &GroupName, pa
     if records > 0 {
         tracing::warn!(group = %name, records, "a trim or retention removed records that a group had not finished");
     }
+    store(shard, name, &losses).await;
+}
+
+async fn store(shard: &Shard, name: &GroupName, losses: &[(PartitionKey, Loss)]) {
     for chunk in losses.chunks(PARTITIONS_PER_COMMAND_MAX) {
         let edit = Edit::RecordLosses { group: name.clone(), losses: chunk.iter().cloned().collect() };
         if let Err(refusal) = Box::pin(shard.propose(&Command::Edit(Box::new(edit)))).await {
@@ -102,23 +121,56 @@ fn overtaken(shard: &Shard, name: &GroupName, key: PartitionKey, log_start: Offs
 pub(crate) async fn watch(node: &LocalNode, shard: &Shard) {
     loop {
         tokio::time::sleep(node.config.retention.check_interval_ms.duration()).await;
-        for (name, partitions) in newly_overtaken(node, shard) {
+        let known = known_partitions(node, shard);
+        for (name, partitions) in newly_overtaken(shard, &known) {
             record(node, shard, &name, partitions).await;
+        }
+        for (name, losses) in newly_at_markers(shard, &known) {
+            store(shard, &name, &losses).await;
         }
     }
 }
 
-fn newly_overtaken(node: &LocalNode, shard: &Shard) -> BTreeMap<GroupName, Vec<(PartitionKey, Offset)>> {
+fn known_partitions(node: &LocalNode, shard: &Shard) -> BTreeMap<PartitionKey, LagBounds> {
     // The catalog must not be read under the shard's lock.
     let topics: Vec<(TopicId, u32)> = shard.read().topics().iter().map(|(id, topic)| (*id, topic.partitions)).collect();
-    let mut log_starts = BTreeMap::new();
+    let mut known = BTreeMap::new();
     for (topic, partitions) in topics {
         for key in (0..partitions).map(|partition| PartitionKey { topic, partition: PartitionId::new(partition) }) {
-            let log_start = bounds(node, key).map(|known| known.log_start).filter(|start| *start > Offset::ZERO);
-            log_starts.extend(log_start.map(|start| (key, start)));
+            known.extend(bounds(node, key).map(|found| (key, found)));
         }
     }
+    known
+}
 
+fn newly_at_markers(
+    shard: &Shard,
+    known: &BTreeMap<PartitionKey, LagBounds>,
+) -> Vec<(GroupName, Vec<(PartitionKey, Loss)>)> {
+    let machine = shard.read();
+    if !machine.limits().has_level_15 || known.values().all(|it| it.readable_end >= it.last_stable) {
+        return Vec::new();
+    }
+
+    let mut found = Vec::new();
+    for (name, group) in machine.groups().filter(|(_, group)| group.queue().is_none()) {
+        let losses = Vec::from_iter(group.partitions().iter().filter_map(|(key, position)| {
+            let committed = position.committed.as_ref()?.offset;
+            Some((*key, with_unreadable(position.loss.as_deref(), committed, *known.get(key)?)?))
+        }));
+        if !losses.is_empty() {
+            found.push((name.clone(), losses));
+        }
+    }
+    found
+}
+
+fn newly_overtaken(
+    shard: &Shard,
+    known: &BTreeMap<PartitionKey, LagBounds>,
+) -> BTreeMap<GroupName, Vec<(PartitionKey, Offset)>> {
+    let trimmed = known.iter().filter(|(_, it)| it.log_start > Offset::ZERO);
+    let log_starts: BTreeMap<PartitionKey, Offset> = trimmed.map(|(key, it)| (*key, it.log_start)).collect();
     let is_new = |key: &PartitionKey, position: &Position| {
         let Some((committed, log_start)) = position.committed.as_ref().zip(log_starts.get(key)) else { return false };
         committed.offset < *log_start && position.loss.as_ref().is_none_or(|loss| loss.end <= committed.offset)
@@ -182,6 +234,21 @@ mod tests {
         for (offset, want) in [(99, 0), (90, 9)] {
             let committed = commit(offset, &State::fresh(at(offset)));
             assert_eq!(count(&Loss::default(), Some(&committed), Some(bounds)), want);
+        }
+    }
+
+    #[test]
+    fn noted_markers_are_no_loss_when_newer_records_follow() {
+        let at_markers = LagBounds { readable_end: at(48), last_stable: at(50), ..starting_at(0) };
+        let noted = with_unreadable(None, at(48), at_markers).unwrap();
+        assert_eq!(with_unreadable(Some(&noted), at(48), at_markers), None);
+        assert_eq!(with_unreadable(None, at(47), at_markers), None);
+        assert_eq!(with_unreadable(None, at(48), LagBounds { log_start: at(49), ..at_markers }), None);
+
+        // The last case is a group that was reset since.
+        for (offset, log_start, want) in [(48, 50, 0), (48, 53, 3), (0, 40, 40)] {
+            let committed = commit(offset, &State::fresh(at(offset)));
+            assert_eq!(count(&noted, Some(&committed), Some(starting_at(log_start))), want);
         }
     }
 

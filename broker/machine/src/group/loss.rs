@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A loss without its ranges.
-const LOSS_BYTES: usize = 32;
+const LOSS_BYTES: usize = 48;
 const RANGE_BYTES: usize = 20;
 
 /// What a group has lost in one partition.
@@ -31,9 +31,11 @@ pub struct Loss {
     pub inexact_end: Offset,
     /// The newest lost offsets, ascending. Each range excludes its end.
     pub ranges: Vec<(Offset, Offset)>,
+    /// The markers and aborted records at which the group last stood, noted while they were stored. They are no loss.
+    pub unreadable: (Offset, Offset),
 }
 
-fields!(Loss { records, end, inexact_end, ranges });
+fields!(Loss { records, end, inexact_end, ranges, unreadable });
 
 impl Loss {
     /// The most ranges that a coordinator proposes.
@@ -58,7 +60,9 @@ pub(super) fn record(
     losses.retain(|key, loss| {
         let Some(position) = group.partitions.get(key) else { return false };
         let known = position.loss.as_deref();
-        let is_newer = known.is_none_or(|known| known.end < loss.end && known.records <= loss.records);
+        let is_newer = known.is_none_or(|known| {
+            (known.end, known.unreadable) < (loss.end, loss.unreadable) && known.records <= loss.records
+        });
         if is_newer {
             grown += loss.bytes().saturating_sub(known.map_or(0, Loss::bytes));
         }

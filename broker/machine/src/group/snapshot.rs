@@ -18,7 +18,7 @@
 //!   hidden: the hidden topics, and for each group its hidden offsets
 //!   passes: for each partition of each group [ claim offset state end?(1) [ offset state ] ]
 //!           then, if the claim floor is above 0, for each group: its claim at creation
-//!   losses: for each partition of each group loss?(1) [ records end inexact-end [ start end ] ]
+//!   losses: for each partition of each group loss?(1) [ records end inexact-end [ start end ] unreadable ]
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
 //! raised limits, 7 `transactions`, 8 `queues`, and 9 `lineage`. The lowest version that holds the state is written, so
