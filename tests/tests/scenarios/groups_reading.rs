@@ -135,6 +135,21 @@ async fn a_group_loses_nothing_that_was_gone_before_it_added_a_pattern() -> anyh
     }
     assert_eq!(node.run("sub u.* --group g --until end").await?.success()?.stdout, "kept\n");
 
+    // Only what goes after a rename into the pattern is lost.
+    for (name, trimmed_later, code, stdout) in [("a", 1, 0, "second\nthird\n"), ("b", 2, 1, "third\n")] {
+        for line in [
+            format!("topic create {name} --replicas 1"),
+            format!("pub {name} first second third"),
+            format!("topic trim {name} --partition 0 --before 1"),
+            format!("topic rename {name} u.{name}"),
+            format!("topic trim u.{name} --partition 0 --before {trimmed_later}"),
+        ] {
+            node.run(&line).await?.success()?;
+        }
+        let ran = node.run("sub u.* --group g --until end").await?;
+        assert_eq!((ran.code, ran.stdout.as_str()), (Some(code), stdout), "{ran:?}");
+    }
+
     // The group had its pattern when this topic appeared.
     for line in ["topic create u.new --replicas 1", "pub u.new lost kept", "topic trim u.new --partition 0 --before 1"]
     {

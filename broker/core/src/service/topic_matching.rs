@@ -41,6 +41,11 @@ impl Matcher {
         self.selection.has_patterns()
     }
 
+    /// Whether a topic of this name is selected, whatever the rights.
+    pub(super) fn selects_name(&self, name: &str) -> bool {
+        self.selection.matches(name)
+    }
+
     /// The selection's names, patterns and exclusions.
     pub(super) fn texts(&self) -> Vec<String> {
         self.selection.texts()

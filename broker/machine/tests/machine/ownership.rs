@@ -135,7 +135,8 @@ impl Site {
 
     fn rename(&mut self, from: &str, to: &str) {
         let id = self.topic(from).id;
-        self.apply(Command::RenameTopic(Rename { id, from: from.into(), to: to.into(), number: self.0.version() }));
+        let wanted = Rename { id, from: from.into(), to: to.into(), number: self.0.version(), log_starts: Vec::new() };
+        self.apply(Command::RenameTopic(wanted));
     }
 
     fn replicas<const N: usize>(&self, names: [&str; N]) -> [u32; N] {
@@ -588,7 +589,7 @@ fn a_rename_neither_takes_a_chosen_topics_journal_away_nor_gives_it_one() {
     site.link("t", Role::DeadLetters, "lost", Tie::Dedicated);
     site.link("failed", Role::Journal, "failed.replays", Tie::Approved);
     let check = |from: &str, to: &str| {
-        let wanted = Rename { id: site.topic(from).id, from: from.to_owned(), to: to.to_owned(), number: 1 };
+        let wanted = Rename { id: site.topic(from).id, from: from.to_owned(), to: to.to_owned(), number: 1, log_starts: Vec::new() };
         site.0.check_rename(&wanted).map(|changes| changes.len()).map_err(|refusal| refusal.reason)
     };
     assert_eq!(check("failed.replays", "journal"), Err(Reason::FailedPrecondition));

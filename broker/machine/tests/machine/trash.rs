@@ -180,7 +180,7 @@ fn a_deletion_by_name_reaches_no_dead_letters_of_the_names_earlier_topic() {
     assert_eq!(meant(&catalog), None);
 
     let mut renamed = catalog.clone();
-    let rename = Rename { id: id(9), from: "t".into(), to: "u".into(), number: 3 };
+    let rename = Rename { id: id(9), from: "t".into(), to: "u".into(), number: 3, log_starts: Vec::new() };
     run(&mut renamed, Command::RenameTopic(rename)).unwrap();
     assert_eq!(meant(&renamed), None);
 

@@ -118,26 +118,33 @@ impl Subscription {
     }
 
     /// Starts the new matches at their log starts, or the records that were gone before would count as the group's
-    /// loss. If a group returns with the same patterns, the topic has appeared in its absence, and that loss is real.
+    /// loss. If a group returns with the same patterns, the topic has appeared in its absence, and that loss is real,
+    /// except for what was gone before a rename made the topic match.
     fn with_starts(&self, shard: &Shard, mut command: Command) -> Command {
         let Command::Subscribe(subscribe) = &mut command else { return command };
         let has_returned = subscribe.joins.is_none()
             && !subscribe.patterns.is_empty()
             && shard.read().group(&subscribe.join.group).is_some_and(|group| group.patterns() == subscribe.patterns);
-        if has_returned || !shard.read().limits().has_level_15 {
+        if !shard.read().limits().has_level_15 {
             return command;
         }
 
-        let keys: Vec<PartitionKey> = self.node.catalog.read(|catalog| {
-            let topics = subscribe.started.iter().filter_map(|id| catalog.topics().by_id(*id));
-            let keys = topics.flat_map(|topic| {
-                let id = topic.id;
-                (0..topic.partition_count())
-                    .map(move |number| PartitionKey { topic: id, partition: PartitionId::new(number) })
-            });
-            keys.take(limits::GROUP_PARTITIONS_MAX).collect()
+        // Each partition, with the highest offset at which it may start.
+        let mut highest: Vec<(PartitionKey, Offset)> = Vec::new();
+        self.node.catalog.read(|catalog| {
+            for topic in subscribe.started.iter().filter_map(|id| catalog.topics().by_id(*id)) {
+                let has_matched =
+                    topic.former_names.first().is_some_and(|name| self.matcher.selects_name(name.as_str()));
+                let room = limits::GROUP_PARTITIONS_MAX - highest.len();
+                for number in (0..topic.partition_count()).take(room) {
+                    let at_rename = topic.log_starts_at_rename.get(number as usize).filter(|_| !has_matched);
+                    let offset = if has_returned { at_rename.copied().unwrap_or(0) } else { u64::MAX };
+                    let key = PartitionKey { topic: topic.id, partition: PartitionId::new(number) };
+                    highest.push((key, Offset::new(offset)));
+                }
+            }
         });
-        let starts = keys.into_iter().filter_map(|key| Some((key, bounds(&self.node, key)?.log_start)));
+        let starts = highest.into_iter().filter_map(|(key, at)| Some((key, bounds(&self.node, key)?.log_start.min(at))));
         subscribe.starts = starts.filter(|(_, start)| *start > Offset::ZERO).collect();
         command
     }

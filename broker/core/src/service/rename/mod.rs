@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use busbar_machine::catalog::{Access, Catalog, Command, NameChange, Outcome, Rename};
 use busbar_macros::boxed;
-use busbar_proto::{Reason, Refusal, keys::LOCKS_TOPIC, ops};
+use busbar_proto::{Reason, Refusal, TopicId, keys::LOCKS_TOPIC, ops};
 
 use super::{
     RequestContext,
     audit::Changes,
     authorization::{Authorizer, topics::unknown_topic},
     loss::{self, Consent, Loss},
+    replica_states,
     topics::{APPLIED_WAIT, confirm_catalog},
 };
 use crate::cluster::LocalNode;
@@ -46,7 +47,7 @@ impl RenameHandler {
         let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&request.name).map(|topic| topic.id));
         let id = id.ok_or_else(|| unknown_topic(&self.authorizer, context, &request.name))?;
 
-        let wanted = Rename { id, from: request.name.clone(), to: request.new_name.clone(), number: rand::random() };
+        let wanted = Rename { id, from: request.name.clone(), to: request.new_name.clone(), number: rand::random(), log_starts: Vec::new() };
         let changes = self.node.catalog.read(|catalog| catalog.check_rename(&wanted))?;
         let mut response = ops::RenameTopicResponse::default();
         response.topics = changes.iter().map(renamed_topic).collect();
@@ -64,7 +65,15 @@ impl RenameHandler {
         if Consent::of(request.allow_data_loss) == Consent::Withheld {
             refuse_losses(&request.name, &response.effects)?;
         }
+        let wanted = Rename { log_starts: self.log_starts(id).await, ..wanted };
         self.submit(context, wanted, &changes).await.map(|()| response)
+    }
+
+    /// A partition that no node reports counts as 0, so that a group rather reports a false loss than misses one.
+    async fn log_starts(&self, id: TopicId) -> Vec<u64> {
+        let states = replica_states::gather(&self.node, Some(id)).await.states;
+        let end = states.values().filter(|state| state.log_start > 0).map(|state| state.partition + 1).max();
+        (0..end.unwrap_or(0)).map(|partition| states.get(&(id, partition)).map_or(0, |it| it.log_start)).collect()
     }
 
     async fn submit(&self, context: &RequestContext, wanted: Rename, changes: &[NameChange]) -> Result<(), Refusal> {

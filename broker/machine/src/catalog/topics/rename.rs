@@ -33,6 +33,9 @@ pub struct Rename {
     pub to: String,
     /// A random number from the proposer. A command with the same number is a retry.
     pub number: u64,
+    /// See [`Topic::log_starts_at_rename`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub log_starts: Vec<u64>,
 }
 
 /// One topic's old and new name.
@@ -191,6 +194,7 @@ impl Catalog {
         if !is_retry {
             let changes = self.check_rename(wanted)?;
             self.topics.change_names(&changes);
+            self.topics.by_id.entry(id).and_modify(|topic| topic.log_starts_at_rename.clone_from(&wanted.log_starts));
             self.topics.record_change(id, wanted.number);
             self.follow_names(&changes);
         }

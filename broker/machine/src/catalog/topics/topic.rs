@@ -23,6 +23,10 @@ pub struct Topic {
     /// another topic's rename takes one over. From feature level 15.
     #[serde(default, skip_serializing_if = "super::times::is_default")]
     pub was_renamed: bool,
+    /// Each partition's log start at the last rename; empty if all were 0. A group whose pattern matches only the new
+    /// name has lost nothing below them. From feature level 15.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub log_starts_at_rename: Vec<u64>,
     /// What the partitions hold.
     #[serde(default, skip_serializing_if = "TopicKind::is_records")]
     pub kind: TopicKind,
@@ -102,6 +106,7 @@ impl Topic {
             name,
             former_names: Vec::new(),
             was_renamed: false,
+            log_starts_at_rename: Vec::new(),
             kind,
             config,
             properties,
