@@ -163,7 +163,7 @@ async fn a_group_loses_nothing_that_was_gone_before_it_added_a_pattern() -> anyh
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queues_run_fails_only_for_a_loss_during_it() -> anyhow::Result<()> {
     let node = Node::start(&[("retention.check_interval_ms", "100")], TopicOptions::default()).await?;
-    node.run("pub t lost --delay 1h").await?.success()?;
+    node.run("pub t lost --deliver-after 1h").await?.success()?;
     let wait_for_drops = async |records: u64| {
         for name in ["strict", "lenient"] {
             eventually(Duration::from_secs(60), "the queue has a worker, and has counted its loss", || async {
