@@ -29,6 +29,10 @@ impl QueueLosses {
                 let saved = SavedQueue::decode(Offset::new(committed.offset), &committed.state, 0);
                 let saved = saved.context("can't decode the queue's state")?;
                 losses.insert((partition.topic, partition.partition), saved.removed);
+            } else if let Some(loss) = &partition.loss {
+                // A large description has only the end of the losses.
+                let removed = Removed::of_group(loss);
+                losses.insert((partition.topic, partition.partition), removed);
             }
         }
         Ok(Self(losses))
@@ -40,7 +44,10 @@ impl QueueLosses {
         let current = Self::read(client, queue).await?;
         for (key, now) in &current.0 {
             let before = self.0.get(key).unwrap_or(&none);
-            let has_grown = now.inexact_end > before.inexact_end || now.exact.without(&before.exact).count() > 0;
+            // Either description may have only the end of the losses.
+            let known_end = if now.exact.count() == 0 { before.exact.end() } else { Offset::ZERO };
+            let has_grown = now.inexact_end > before.inexact_end.max(known_end)
+                || now.exact.without(&before.exact).end() > before.inexact_end;
             let (topic, partition) = key;
             anyhow::ensure!(
                 !has_grown,

@@ -60,7 +60,13 @@ impl World {
 
     fn command(&self, from: &str, to: &str) -> Command {
         let number = self.commands.into();
-        Command::RenameTopic(Rename { id: self.id(from), from: from.into(), to: to.into(), number, log_starts: Vec::new() })
+        Command::RenameTopic(Rename {
+            id: self.id(from),
+            from: from.into(),
+            to: to.into(),
+            number,
+            log_starts: Vec::new(),
+        })
     }
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), Reason> {

@@ -589,7 +589,13 @@ fn a_rename_neither_takes_a_chosen_topics_journal_away_nor_gives_it_one() {
     site.link("t", Role::DeadLetters, "lost", Tie::Dedicated);
     site.link("failed", Role::Journal, "failed.replays", Tie::Approved);
     let check = |from: &str, to: &str| {
-        let wanted = Rename { id: site.topic(from).id, from: from.to_owned(), to: to.to_owned(), number: 1, log_starts: Vec::new() };
+        let wanted = Rename {
+            id: site.topic(from).id,
+            from: from.to_owned(),
+            to: to.to_owned(),
+            number: 1,
+            log_starts: Vec::new(),
+        };
         site.0.check_rename(&wanted).map(|changes| changes.len()).map_err(|refusal| refusal.reason)
     };
     assert_eq!(check("failed.replays", "journal"), Err(Reason::FailedPrecondition));

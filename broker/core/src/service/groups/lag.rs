@@ -180,6 +180,17 @@ pub(super) fn limit_states(partitions: &mut [Partition]) {
             continue;
         }
 
+        // A queue's losses are in its state, so at least their end stays.
+        if SavedQueue::is_version_5(&committed.state)
+            && let Ok(saved) = SavedQueue::decode(Offset::new(committed.offset), &committed.state, 0)
+        {
+            let end = saved.removed.exact.end().max(saved.removed.inexact_end);
+            partition.loss = (end > Offset::ZERO).then(|| busbar_proto::v1::describe_group_response::Loss {
+                ranges: Vec::new(),
+                inexact_end: end.get(),
+            });
+        }
+
         if short_bytes <= SHORT_STATES_BYTES_MAX {
             let progress = Progress::of(Offset::new(committed.offset), &committed.state);
             let state = State { delivered_up_to: progress.read_end(), ..progress.to_state() };

@@ -144,7 +144,8 @@ impl Subscription {
                 }
             }
         });
-        let starts = highest.into_iter().filter_map(|(key, at)| Some((key, bounds(&self.node, key)?.log_start.min(at))));
+        let starts =
+            highest.into_iter().filter_map(|(key, at)| Some((key, bounds(&self.node, key)?.log_start.min(at))));
         subscribe.starts = starts.filter(|(_, start)| *start > Offset::ZERO).collect();
         command
     }

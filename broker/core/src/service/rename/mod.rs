@@ -47,7 +47,13 @@ impl RenameHandler {
         let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&request.name).map(|topic| topic.id));
         let id = id.ok_or_else(|| unknown_topic(&self.authorizer, context, &request.name))?;
 
-        let wanted = Rename { id, from: request.name.clone(), to: request.new_name.clone(), number: rand::random(), log_starts: Vec::new() };
+        let wanted = Rename {
+            id,
+            from: request.name.clone(),
+            to: request.new_name.clone(),
+            number: rand::random(),
+            log_starts: Vec::new(),
+        };
         let changes = self.node.catalog.read(|catalog| catalog.check_rename(&wanted))?;
         let mut response = ops::RenameTopicResponse::default();
         response.topics = changes.iter().map(renamed_topic).collect();
