@@ -10,10 +10,10 @@ use busbar_client::{
     Client, Reason, Staleness,
     internal::queue_state::{Removed, SavedQueue},
 };
-use busbar_proto::Offset;
+use busbar_proto::{Offset, TopicId};
 
-/// What a queue has lost so far, by topic and partition.
-pub(super) struct QueueLosses(BTreeMap<(String, u32), Removed>);
+/// What a queue has lost so far, by topic and partition, with the topic's name. A rename keeps the id.
+pub(super) struct QueueLosses(BTreeMap<(TopicId, u32), (String, Removed)>);
 
 impl QueueLosses {
     pub(super) async fn read(client: &Client, queue: &str) -> anyhow::Result<Self> {
@@ -25,14 +25,16 @@ impl QueueLosses {
         let mut losses = BTreeMap::new();
         for partition in partitions {
             let Some(committed) = partition.committed else { continue };
+            let id =
+                TopicId::from_slice(&partition.topic_id).context("the queue's description has an invalid topic id")?;
             if SavedQueue::is_version_5(&committed.state) {
                 let saved = SavedQueue::decode(Offset::new(committed.offset), &committed.state, 0);
                 let saved = saved.context("can't decode the queue's state")?;
-                losses.insert((partition.topic, partition.partition), saved.removed);
+                losses.insert((id, partition.partition), (partition.topic, saved.removed));
             } else if let Some(loss) = &partition.loss {
                 // A large description has only the end of the losses.
                 let removed = Removed::of_group(loss);
-                losses.insert((partition.topic, partition.partition), removed);
+                losses.insert((id, partition.partition), (partition.topic, removed));
             }
         }
         Ok(Self(losses))
@@ -42,13 +44,13 @@ impl QueueLosses {
     pub(super) async fn require_no_more(&self, client: &Client, queue: &str) -> anyhow::Result<()> {
         let none = Removed::default();
         let current = Self::read(client, queue).await?;
-        for (key, now) in &current.0 {
-            let before = self.0.get(key).unwrap_or(&none);
+        for (key, (topic, now)) in &current.0 {
+            let before = self.0.get(key).map_or(&none, |(_, removed)| removed);
             // Either description may have only the end of the losses.
             let known_end = if now.exact.count() == 0 { before.exact.end() } else { Offset::ZERO };
             let has_grown = now.inexact_end > before.inexact_end.max(known_end)
                 || now.exact.without(&before.exact).end() > before.inexact_end;
-            let (topic, partition) = key;
+            let partition = key.1;
             anyhow::ensure!(
                 !has_grown,
                 "a trim or retention removed records of {topic}/{partition} before the queue had finished them; the \

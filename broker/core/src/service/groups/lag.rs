@@ -12,7 +12,10 @@ use busbar_machine::{
 };
 use busbar_proto::{
     GroupName, NodeId, Offset, PartitionId, TopicId,
-    v1::{Committed as Described, describe_group_response::Partition},
+    v1::{
+        Committed as Described,
+        describe_group_response::{Loss, Partition},
+    },
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -185,10 +188,7 @@ pub(super) fn limit_states(partitions: &mut [Partition]) {
             && let Ok(saved) = SavedQueue::decode(Offset::new(committed.offset), &committed.state, 0)
         {
             let end = saved.removed.exact.end().max(saved.removed.inexact_end);
-            partition.loss = (end > Offset::ZERO).then(|| busbar_proto::v1::describe_group_response::Loss {
-                ranges: Vec::new(),
-                inexact_end: end.get(),
-            });
+            partition.loss = (end > Offset::ZERO).then(|| Loss { ranges: Vec::new(), inexact_end: end.get() });
         }
 
         if short_bytes <= SHORT_STATES_BYTES_MAX {
