@@ -26,7 +26,7 @@ use crate::{
     delayed_ranges::DelayedRange,
     ranges::Ranges,
     state::{
-        DeliveryHistory, LeaseRun, STATE_BYTES_MAX, State, StateError, WAIT_MAX, checked_advance, get, get_delayed,
+        DeliveryHistory, LeaseRun, STATE_BYTES_MAX, State, StateError, VERSION_WITH_LEASES, WAIT_MAX, checked_advance, get, get_delayed,
         get_id, put_delayed,
     },
 };
@@ -328,9 +328,10 @@ impl SavedQueue {
 /// The state with asterisks in place of the reasons of the `selected` offsets, because a reason may quote its record.
 /// That includes the reasons in earlier frames, whose jobs are done by now. `None` if nothing changes.
 ///
-/// The length stays the same, so the partition's leader can go on appending to the state.
-pub fn mask_reasons(state: &[u8], selected: impl Fn(Offset) -> bool) -> Option<Bytes> {
-    let (&VERSION, mut frames) = state.split_first()? else { return None };
+/// The length stays the same, so the partition's leader can go on appending to the state. The offsets in version 4
+/// count from `committed`.
+pub fn mask_reasons(committed: Offset, state: &[u8], selected: impl Fn(Offset) -> bool) -> Option<Bytes> {
+    let (&version @ (VERSION | VERSION_WITH_LEASES), mut frames) = state.split_first()? else { return None };
     let mut masked = state.to_vec();
     let mut mask = |offset, reason: &str, bytes_after: usize| {
         let end = state.len() - bytes_after;
@@ -341,7 +342,12 @@ pub fn mask_reasons(state: &[u8], selected: impl Fn(Offset) -> bool) -> Option<B
             stored.fill(b'*');
         }
     };
-    while !frames.is_empty() && SavedQueue::default().apply_frame(&mut frames, &mut mask).is_ok() {}
+    if version == VERSION {
+        while !frames.is_empty() && SavedQueue::default().apply_frame(&mut frames, &mut mask).is_ok() {}
+    } else {
+        // A damaged state still loses the reasons before the damage.
+        let _ = State::decode_with(committed, state, &mut mask);
+    }
     (masked != state).then(|| masked.into())
 }
 

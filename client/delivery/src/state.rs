@@ -51,7 +51,7 @@ use super::{
 const VERSION: u8 = 1;
 const VERSION_WITH_SEEN: u8 = 2;
 const VERSION_WITH_DELAYED: u8 = 3;
-const VERSION_WITH_LEASES: u8 = 4;
+pub(crate) const VERSION_WITH_LEASES: u8 = 4;
 /// Maximum size of the state that a coordinator stores for a partition.
 pub const STATE_BYTES_MAX: usize = limits::COMMIT_STATE_BYTES_MAX;
 /// Maximum length of a varint.
@@ -300,6 +300,11 @@ impl State {
 
     /// Decodes the state that was committed with `offset`. Empty bytes give a fresh state.
     pub fn decode(offset: Offset, bytes: &[u8]) -> Result<Self, StateError> {
+        Self::decode_with(offset, bytes, &mut |_, _, _| {})
+    }
+
+    /// `on_reason` gets each record that a state of version 4 has given up.
+    pub(crate) fn decode_with(offset: Offset, bytes: &[u8], on_reason: OnReason<'_>) -> Result<Self, StateError> {
         let Some((&version, mut rest)) = bytes.split_first() else { return Ok(Self::fresh(offset)) };
         if version == queue_state::VERSION {
             return Ok(SavedQueue::decode(offset, bytes, 0)?.to_state(offset));
@@ -318,7 +323,7 @@ impl State {
         }
         if version >= VERSION_WITH_LEASES {
             state.leases = get_leases(from, offset)?;
-            state.given_up = get_given_up(from, offset)?;
+            state.given_up = get_given_up(from, offset, on_reason)?;
         }
         if version >= VERSION_WITH_SEEN {
             for _ in 0..get(from)? {
@@ -422,12 +427,17 @@ fn put_given_up(out: &mut Vec<u8>, mut at: Offset, given_up: &[(Offset, Arc<str>
     }
 }
 
-fn get_given_up(from: &mut &[u8], mut at: Offset) -> Result<Vec<(Offset, Arc<str>)>, StateError> {
+/// Takes a record's offset, the reason for giving it up, and the number of the state's bytes after that reason.
+type OnReason<'a> = &'a mut dyn FnMut(Offset, &str, usize);
+
+fn get_given_up(from: &mut &[u8], mut at: Offset, on_reason: OnReason<'_>) -> Result<Vec<(Offset, Arc<str>)>, StateError> {
     let count = get(from)?;
     let record = |_| {
         at = checked_advance(at, get(from)?)?;
         let bytes = usize::try_from(get(from)?).map_err(|_| StateError::Length)?;
-        Ok((at, String::from_utf8_lossy(from.split_off(..bytes).ok_or(StateError::Length)?).into()))
+        let reason = String::from_utf8_lossy(from.split_off(..bytes).ok_or(StateError::Length)?);
+        on_reason(at, &reason, from.len());
+        Ok((at, reason.into()))
     };
     (0..count).map(record).collect()
 }

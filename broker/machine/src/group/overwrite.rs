@@ -5,7 +5,7 @@
 //!
 //! Invariant: a state keeps its length and its claim, so the partition's leader goes on undisturbed.
 
-use busbar_proto::GroupName;
+use busbar_proto::{GroupName, Offset};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
@@ -58,14 +58,15 @@ impl StateOverwrite {
 }
 
 impl Group {
-    /// Every state that a [`StateOverwrite`] reaches, with its partition.
-    pub fn stored_states(&self) -> impl Iterator<Item = (PartitionKey, &Bytes)> {
+    /// Every state that a [`StateOverwrite`] reaches, with its partition and its committed offset.
+    pub fn stored_states(&self) -> impl Iterator<Item = (PartitionKey, Offset, &Bytes)> {
         let shown = self.partitions.iter().map(|(key, it)| (*key, &it.committed, &it.passes));
         let hidden = self.hidden.values().flat_map(|it| &it.offsets).map(|(key, it)| (*key, &it.committed, &it.passes));
         shown.chain(hidden).flat_map(|(key, committed, passes)| {
             let of_passes = passes.iter().flat_map(|pass| std::iter::once(&pass.start).chain(&pass.end));
-            let states = of_passes.map(|(_, state)| state).chain(committed.iter().map(|it| &it.state));
-            states.map(move |state| (key, state))
+            let states = of_passes.map(|(offset, state)| (*offset, state));
+            let states = states.chain(committed.iter().map(|it| (it.offset, &it.state)));
+            states.map(move |(offset, state)| (key, offset, state))
         })
     }
 }

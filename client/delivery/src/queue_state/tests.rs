@@ -143,11 +143,23 @@ fn the_selected_reasons_are_masked_in_every_frame_and_nothing_else_changes() {
     let state = [example().encode(), changes.encode_changes(jobs, false)].concat();
     let selected = |offset: Offset| offset < at(22);
 
-    let masked = mask_reasons(&state, selected).unwrap();
+    let masked = mask_reasons(at(10), &state, selected).unwrap();
     assert_eq!(masked.len(), state.len());
     assert!(!String::from_utf8_lossy(&masked).contains("bad"), "the reason of a finished job is still in its frame");
     let mut wanted = SavedQueue::decode(at(10), &state, 0).unwrap();
     wanted.jobs.insert(at(21), given_up("******"));
     assert_eq!(SavedQueue::decode(at(10), &masked, 0), Ok(wanted));
-    assert_eq!(mask_reasons(&masked, selected), None);
+    assert_eq!(mask_reasons(at(10), &masked, selected), None);
+}
+
+#[test]
+fn the_selected_reasons_are_masked_in_version_4() {
+    let at = Offset::new;
+    let with_reason = |reason: &str| {
+        let given_up = vec![(at(11), reason.into()), (at(12), "stays".into())];
+        State { given_up, ..State::fresh(at(10)) }.encode(at(10))
+    };
+    let state = with_reason("secret");
+    assert_eq!(state[0], VERSION_WITH_LEASES);
+    assert_eq!(mask_reasons(at(10), &state, |offset| offset == at(11)), Some(with_reason("******")));
 }

@@ -53,15 +53,15 @@ pub(super) async fn mask_erased(node: &LocalNode, shard: &Shard) -> Result<(), R
     let topics: Vec<TopicId> = open.iter().flat_map(|erasure| erasure.targets.keys().copied()).collect();
     let mut states = Vec::new();
     for (name, group) in shard.read().groups() {
-        for (key, state) in group.stored_states().filter(|(key, _)| topics.contains(&key.topic)) {
+        for (key, committed, state) in group.stored_states().filter(|(key, _, _)| topics.contains(&key.topic)) {
             let unwanted = ErasureRules::of(&open, key.topic, &[key.partition]).unwanted(key.partition);
-            states.push((name.clone(), key, state.clone(), unwanted));
+            states.push((name.clone(), key, committed, state.clone(), unwanted));
         }
     }
 
-    for (group, key, state, unwanted) in states {
+    for (group, key, committed, state, unwanted) in states {
         let may_be_erased = |offset: Offset| unwanted.may_touch(offset..offset.advance(1));
-        let Some(masked) = mask_reasons(&state, may_be_erased) else { continue };
+        let Some(masked) = mask_reasons(committed, &state, may_be_erased) else { continue };
         let change = Change::Overwrite(StateOverwrite::new(group, key, &state, masked));
         if shard.require_leading().is_ok() {
             let command = Command::Queue(Box::new(QueueCommand { now_ms: node.clock.unix_ms(), topics: None, change }));
