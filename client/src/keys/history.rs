@@ -61,6 +61,8 @@ pub struct HistoryPage {
     pub log_start: u64,
     /// Whether the topic is compacted, so that the history is at most the last record.
     pub is_compacted: bool,
+    /// Changes with each erasure in the topic.
+    pub(crate) erasure_count: u64,
 }
 
 impl History {
@@ -126,7 +128,7 @@ impl History {
     fn read_page(&mut self) -> BoxFuture<'_, Result<HistoryPage, ClientError>> {
         Box::pin(async move {
             let (topic, response, _turn) = self.ask().await?;
-            let v1::KeyHistoryResponse { incarnation, batches, has_more, log_start, current, is_compacted } = response;
+            let v1::KeyHistoryResponse { incarnation, batches, has_more, log_start, current, is_compacted, erasure_count } = response;
             if self.incarnation.is_some_and(|first| first != incarnation) {
                 let message = "the topic was created again or restored since the first page: read the history again";
                 return Err(Refusal::new(Reason::FailedPrecondition, message).into());
@@ -151,7 +153,7 @@ impl History {
             let has_more = has_more || batches.next().is_some();
             self.has_ended = !has_more;
             self.incarnation = Some(incarnation);
-            Ok(HistoryPage { records, has_more, current: current.map(Version::from), log_start, is_compacted })
+            Ok(HistoryPage { records, has_more, current: current.map(Version::from), log_start, is_compacted, erasure_count })
         })
     }
 

@@ -131,6 +131,23 @@ async fn an_erased_record_truncates_a_history_until_the_next_tombstone() -> anyh
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cached_history_loses_a_record_that_is_erased_later() -> anyhow::Result<()> {
+    let read = |history: &[Job]| Ok::<_, UpdateError>((None, history.len()));
+    let (cluster, keys) = start(Cleanup::Delete).await?;
+    for _ in 0..5 {
+        keys.put("k", "1").await?;
+    }
+    assert_eq!(keys.update("k").run_returning(read).await?, 5);
+
+    cluster.edit(0, |partition| partition.erased.insert(1));
+    cluster.edit(0, |partition| partition.log.erasure_count += 1);
+    let refused = keys.update("k").run_returning(read).await;
+    assert!(matches!(refused, Err(UpdateError::Truncated { log_start: 2 })), "{refused:?}");
+    assert_eq!(keys.update("k").accept_truncated_history().run_returning(read).await?, 4);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_error_is_not_returned_if_what_its_function_saw_is_never_stored() -> anyhow::Result<()> {
     let (cluster, keys) = start(Cleanup::Delete).await?;
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Deny));

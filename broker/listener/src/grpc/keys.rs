@@ -125,6 +125,7 @@ impl KeysService {
             log_start: page.log_start.get(),
             current: page.current.map(Into::into),
             is_compacted: page.is_compacted,
+            erasure_count: page.erasure_count,
         })
     }
 }

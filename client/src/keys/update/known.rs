@@ -1,8 +1,8 @@
 //! What a client knows of a key's history, and how it learns the rest.
 //!
 //! Invariant: the stored records are those that a load from scratch would have returned at the time of the last load.
-//! The client's own records are therefore read back too, with the offsets and timestamps that the leader gave them. Only
-//! an erasure among the known records goes unnoticed, like any erasure of what a client has already read.
+//! The client's own records are therefore read back too, with the offsets and timestamps that the leader gave them. After
+//! any erasure in the topic, the next load starts from scratch.
 
 use std::any::Any;
 
@@ -26,6 +26,7 @@ pub(super) struct KnownHistory {
     tombstone: Option<Version>,
     log_start: u64,
     is_compacted: bool,
+    erasure_count: Option<u64>,
     /// The first records, decoded as each type that a function has taken. So a call decodes only what is new.
     decoded: Vec<Box<dyn Decoded>>,
 }
@@ -46,6 +47,7 @@ pub(super) struct Anchor {
     oldest: Version,
     newest: Version,
     log_start: u64,
+    erasure_count: Option<u64>,
 }
 
 /// The records that a load has found.
@@ -57,13 +59,15 @@ pub(super) struct Loaded {
     tombstone: Option<Version>,
     log_start: u64,
     is_compacted: bool,
+    /// That of the first page, so that the next load notices an erasure between two pages.
+    erasure_count: Option<u64>,
 }
 
 impl KnownHistory {
     pub(super) fn anchor(&self) -> Option<Anchor> {
         let oldest = self.tombstone.or_else(|| self.records.first().map(KeyRecord::version))?;
         let newest = self.version().unwrap_or(oldest);
-        (!self.is_compacted).then_some(Anchor { oldest, newest, log_start: self.log_start })
+        (!self.is_compacted).then_some(Anchor { oldest, newest, log_start: self.log_start, erasure_count: self.erasure_count })
     }
 
     /// Adds what a load from [`Self::anchor`] has found.
@@ -73,6 +77,7 @@ impl KnownHistory {
         }
         self.log_start = loaded.log_start;
         self.is_compacted = loaded.is_compacted;
+        self.erasure_count = loaded.erasure_count;
         self.stored_bytes += loaded.newest_first.iter().map(|record| record.detached_bytes()).sum::<usize>();
         self.records.extend(loaded.newest_first.into_iter().rev());
         self.stored = self.records.len();
@@ -138,12 +143,15 @@ pub(super) fn load<'a>(
                 |known: Anchor| page.log_start != known.log_start && page.log_start > known.oldest.offset();
             // Only the page with the record after an erased one reports the gap, and a continuation may lack that page.
             let may_miss_gap = |known: Anchor| page.log_start < known.log_start;
-            if anchor.is_some_and(|known| page.is_compacted || is_trimmed(known) || may_miss_gap(known)) {
+            let may_be_erased = |known: Anchor| known.erasure_count != Some(page.erasure_count);
+            let is_outdated = |known: Anchor| is_trimmed(known) || may_miss_gap(known) || may_be_erased(known);
+            if anchor.is_some_and(|known| page.is_compacted || is_outdated(known)) {
                 break;
             }
 
             loaded.log_start = loaded.log_start.max(page.log_start);
             loaded.is_compacted = page.is_compacted;
+            loaded.erasure_count.get_or_insert(page.erasure_count);
             for KeyRecord { record, incarnation } in page.records {
                 let version = Some(Version::new(record.offset(), incarnation));
                 if version == newest {

@@ -383,6 +383,7 @@ impl v1::keys_server::Keys for Service {
             log_start,
             current: partition.version(&request.key, incarnation).map(Into::into),
             is_compacted: topic.compacted,
+            erasure_count: partition.log.erasure_count,
         }))
     }
 }

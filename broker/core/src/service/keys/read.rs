@@ -88,6 +88,8 @@ pub struct HistoryPage {
     pub log_start: Offset,
     pub current: Option<Version>,
     pub is_compacted: bool,
+    /// The topic's count of erasures, none of which hides these records.
+    pub erasure_count: u64,
 }
 
 /// Serves the reads by key of all listeners.
@@ -262,6 +264,7 @@ impl Call<'_> {
         };
 
         loop {
+            let erasure_count = self.replica.set().erasure_count();
             let index = self.replica.key_index()?;
             let (as_of, last) = self.replica.locate_unexpired(std::slice::from_ref(&request.key)).await?;
             let current = last.first().copied().flatten();
@@ -280,7 +283,7 @@ impl Call<'_> {
             let Some(batches) = self.read(&wanted).await? else { continue };
             let has_more = batches.len() < records.len();
             let current = current.map(|record| Version::new(record.offset.get(), incarnation));
-            return Ok(HistoryPage { incarnation, batches, has_more, log_start, current, is_compacted });
+            return Ok(HistoryPage { incarnation, batches, has_more, log_start, current, is_compacted, erasure_count });
         }
     }
 
