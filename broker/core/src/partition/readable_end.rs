@@ -1,11 +1,12 @@
-//! Finds the offset after the last record that a reader of committed records gets. Only markers, aborted records and
-//! open transactions follow it, so a group that has reached it has no lag.
+//! Finds the offset after the last record that a reader of committed records gets. Only markers, aborted records, erased
+//! records and open transactions follow it, so a group that has reached it has no lag.
 //!
 //! The state machine does not know that offset. The log is searched backwards, and no part of it twice.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use busbar_proto::{Offset, Refusal};
+use busbar_machine::partition::records::OpenBatch;
+use busbar_proto::{Offset, Refusal, batch};
 use parking_lot::Mutex;
 
 use super::{Replica, reader::Isolation};
@@ -18,8 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The result of a partition's last search.
 #[derive(Default)]
 pub(super) struct ReadableEnd {
-    /// From the readable end to the last stable offset of that time.
-    hidden: Mutex<Range<Offset>>,
+    /// The topic's count of erasures, and the offsets from the readable end to the last stable offset of that time.
+    hidden: Mutex<(u64, Range<Offset>)>,
     /// Held during a search.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -57,18 +58,28 @@ pub(crate) async fn refresh(replica: &Arc<Replica>) {
     }
 }
 
+/// The topic's count of erasures, and the result of the last search unless an erasure has outdated it.
+fn last_result(replica: &Replica) -> (u64, Range<Offset>) {
+    let erasure_count = replica.set().erasure_count();
+    let (searched_at, hidden) = replica.log().readable_end.hidden.lock().clone();
+    (erasure_count, if searched_at == erasure_count { hidden } else { Range::default() })
+}
+
 /// The bounds without a new search, and whether they are exact.
 fn known(replica: &Replica) -> (LagBounds, bool) {
-    let hidden = replica.log().readable_end.hidden.lock().clone();
+    let (erasure_count, hidden) = last_result(replica);
+    // A restored topic has the gaps of its source's erasures, but not their count.
+    let config = replica.config();
+    let may_be_erased = erasure_count > 0 || (config.was_compacted && !config.cleanup.compacts());
     replica.read_state(|state| {
         let last_stable = state.last_stable_offset();
         let is_marker_at_end = state.last_marker().is_some_and(|marker| marker.advance(1) >= last_stable);
-        let exact = if !is_marker_at_end {
+        let exact = if !is_marker_at_end && !may_be_erased {
             // The last stable record has no marker after it, so it is in no transaction, and is readable.
             Some(last_stable)
         } else if hidden.end == last_stable {
-            // The last search is still current.
-            Some(hidden.start)
+            // The last search is still current. Without a marker, a trimmed last record must still count as a loss.
+            Some(if is_marker_at_end { hidden.start } else { hidden.start.max(state.log_start()).min(last_stable) })
         } else {
             None
         };
@@ -87,7 +98,7 @@ fn known(replica: &Replica) -> (LagBounds, bool) {
 /// Searches backwards from the last stable offset to where the previous search began. If no record there is readable,
 /// the previous result still holds.
 async fn search(replica: &Arc<Replica>) -> Result<(), Refusal> {
-    let Range { start: previous_result, end: searched_below } = replica.log().readable_end.hidden.lock().clone();
+    let (erasure_count, Range { start: previous_result, end: searched_below }) = last_result(replica);
     let (_, last_stable, _) = replica.log().stable_bounds();
     let mut to = last_stable;
     let end = loop {
@@ -104,7 +115,7 @@ async fn search(replica: &Arc<Replica>) -> Result<(), Refusal> {
         to = from;
     };
 
-    *replica.log().readable_end.hidden.lock() = end..last_stable;
+    *replica.log().readable_end.hidden.lock() = (erasure_count, end..last_stable);
     Ok(())
 }
 
@@ -117,8 +128,20 @@ async fn end_within(replica: &Arc<Replica>, offsets: Range<Offset>) -> Result<Op
         tokio::task::yield_now().await;
         reader.readable().await?;
         let runs = reader.next(READ_BYTES).await?;
-        let last = runs.iter().rfind(|run| run.first_offset < offsets.end);
-        end = last.map(|run| run.next_offset.min(offsets.end)).or(end);
+        let mut last = None;
+        for found in runs.into_iter().flat_map(|run| batch::split(run.batches)) {
+            last = Some(found?).filter(|(header, _)| header.base_offset < offsets.end).or(last);
+        }
+        let Some((header, stored)) = last else { continue };
+
+        let mut batch_end = header.next_offset();
+        // A thinned batch keeps the offsets of its removed records.
+        if u64::from(header.record_count) < batch_end.distance_from(header.base_offset) {
+            let last_offset = |open: &OpenBatch| open.records().map(|record| record.offset).max();
+            let opened = replica.set().opener().open(stored, last_offset).await?;
+            batch_end = opened.ok().flatten().map_or(batch_end, |offset| offset.advance(1));
+        }
+        end = Some(batch_end.min(offsets.end));
     }
     Ok(end)
 }

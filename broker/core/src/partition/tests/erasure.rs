@@ -25,6 +25,7 @@ use crate::partition::{
 test_both_layouts!(
     readers_get_all_but_the_erased_records_at_their_offsets,
     a_range_does_not_hide_a_marker,
+    erased_records_at_the_end_are_no_lag,
     a_read_that_would_pin_erased_records_copies_them,
     a_removal_leaves_no_copy_and_counts_for_each_erasure,
     a_removal_by_offset_reads_only_its_segment,
@@ -179,6 +180,22 @@ async fn readers_get_all_but_the_erased_records_at_their_offsets(partitions: u32
     assert!(!changes.has_changed().unwrap(), "a queue drops its caches at each change");
     hide(&world, &[]);
     assert!(!set.has_erasures());
+    world.stop().await;
+}
+
+async fn erased_records_at_the_end_are_no_lag(partitions: u32) {
+    let world = World::among(partitions).await;
+    put(&world, "abc", Compression::Zstd).await;
+    put(&world, "d", Compression::None).await;
+    // A whole batch, and then also the end of the one before it.
+    for (count, start) in [(1, 3), (2, 1)] {
+        hide(&world, &[&by_offsets(&world, start..4)]);
+        world.replica.set().set_erasure_count(count);
+        assert_eq!(isolation::readable_end_of(&world).await, start);
+    }
+
+    put(&world, "e", Compression::None).await;
+    assert_eq!(isolation::readable_end_of(&world).await, 5);
     world.stop().await;
 }
 

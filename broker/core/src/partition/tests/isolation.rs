@@ -355,7 +355,7 @@ async fn retention_waits_for_the_outcome_and_then_for_readers(partitions: u32) {
     world.stop().await;
 }
 
-async fn readable_end_of(world: &World) -> u64 {
+pub(super) async fn readable_end_of(world: &World) -> u64 {
     world.driven(readable_end::refresh(&world.replica)).await;
     let (bounds, is_exact) = readable_end::bounds(&world.replica);
     assert!(is_exact);

@@ -1,8 +1,8 @@
 //! Finds the groups that this node leads, with their replicas in sync and their bounds. A group that has lost its
 //! quorum is left out, so that no node names a leader that can't commit.
 //!
-//! A hibernating group (idle, without heartbeats) is examined again only when its log, its term or the state of a node
-//! has changed. Between the periodic reports, only groups with a new leader, new members or a joining follower are
+//! A hibernating group (idle, without heartbeats) is examined again only when its log, its term, its erasures or the state
+//! of a node has changed. Between the periodic reports, only groups with a new leader, new members or a joining follower are
 //! examined.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -21,8 +21,8 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Scanner {
     inputs: Inputs,
-    /// The groups that were asleep, with every reachable follower in sync.
-    idle: BTreeMap<GroupId, (Term, Progress)>,
+    /// The groups that were asleep, with every reachable follower in sync. The number counts the topic's erasures.
+    idle: BTreeMap<GroupId, (Term, Progress, u64)>,
 }
 
 /// What the report about a group depends on, besides the group.
@@ -108,7 +108,8 @@ impl Scanner {
         }
 
         // Read the progress before the examination, so that a change in the meantime causes another examination.
-        let asleep_at = group.is_asleep().then(|| (leadership.term, group.progress()));
+        let erasure_count = if let LocalReplica::Set(set) = replica { set.erasure_count() } else { 0 };
+        let asleep_at = group.is_asleep().then(|| (leadership.term, group.progress(), erasure_count));
         if asleep_at.is_some() && self.idle.get(&group.id()) == asleep_at.as_ref() {
             return Visit::Skipped;
         }
