@@ -111,6 +111,16 @@ async fn a_node_that_was_down_keeps_the_erasure_open_and_never_shows_its_records
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erasure_closes_although_the_idle_log_ends_before_its_rule() {
+    let (cluster, follower) = start_cluster().await;
+    // As after an accepted loss of the offsets from 4 on.
+    add(cluster.broker(follower), false, key_rule(b"alice", Offset::new(9))).await;
+    assert_eq!(wait_closed(cluster.broker(follower)).await.verified.len(), 3);
+    assert!(!cluster.disks.iter().any(has_secret));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_disk_reopens_a_closed_erasure_and_an_ordinary_restart_does_not() {
     let (mut cluster, restored) = start_cluster().await;
     let other = (restored + 1) % 3;

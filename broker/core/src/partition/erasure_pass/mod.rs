@@ -52,18 +52,18 @@ pub(crate) struct ErasurePass {
 
 impl ErasurePass {
     /// A pass for the erasure's current stage. `None` until the replica has applied all records of the erasure, because
-    /// later entries could come from a replica that still has them.
-    pub(crate) fn begin(set: &Arc<PartitionSet>, erasure: &Erasure) -> Option<Self> {
+    /// later entries could come from a replica that still has them. After an accepted loss of records, even the leader's
+    /// log may end earlier. So a leader begins anyway, and so does a follower that `has_whole_log`.
+    pub(crate) fn begin(set: &Arc<PartitionSet>, erasure: &Erasure, has_whole_log: bool) -> Option<Self> {
         if set.config().remote.is_restoring {
             return None;
         }
 
-        // After an accepted loss of records, even the leader's log may end earlier.
-        let is_leading = set.require_leading().is_ok();
+        let has_whole_log = has_whole_log || set.require_leading().is_ok();
         let mut rules = Rules::new();
         for replica in set.replicas() {
             let Some(rule) = erasure.rule(set.topic(), replica.partition()) else { continue };
-            if !is_leading && replica.bounds().1 < rule.partition.end() {
+            if !has_whole_log && replica.bounds().1 < rule.partition.end() {
                 return None;
             }
             rules.insert(replica.slot(), Unwanted { log_start: Offset::ZERO, rules: Arc::new([rule]) });

@@ -78,7 +78,7 @@ pub(super) fn hide(world: &World, erasures: &[&Erasure]) {
 /// Removes the records in the order of the controller's steps.
 pub(super) async fn remove(world: &World, erasures: &[&Erasure]) -> Vec<ErasurePass> {
     let set = world.replica.set();
-    let mut passes: Vec<_> = erasures.iter().map(|erasure| ErasurePass::begin(set, erasure).unwrap()).collect();
+    let mut passes: Vec<_> = erasures.iter().map(|erasure| ErasurePass::begin(set, erasure, false).unwrap()).collect();
     let mut eraser = Eraser::new(&world.engine);
     let removals = BTreeMap::from([(set.group().log().id(), Removal::Rewrites)]);
     world.driven(eraser.erase_journal()).await.unwrap();
@@ -104,7 +104,7 @@ async fn finish(world: &World, passes: &mut [ErasurePass]) {
 /// The records that a second scan finds.
 async fn matches(world: &World, erasure: &Erasure) -> u64 {
     let verifying = Erasure { stage: ErasureStage::Verifying, ..erasure.clone() };
-    let mut pass = ErasurePass::begin(world.replica.set(), &verifying).unwrap();
+    let mut pass = ErasurePass::begin(world.replica.set(), &verifying, false).unwrap();
     world.driven(erasure_pass::verify(world.replica.set(), &mut [&mut pass])).await;
     assert_eq!(pass.failure, None);
     assert!(!pass.has_work());

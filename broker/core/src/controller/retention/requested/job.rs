@@ -28,6 +28,9 @@ use crate::{
 
 /// A removal begins this long after its round, because each further piece of a request begins another round.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
+/// How long a follower waits for the erasure's last records before it takes them for lost. If they still come, the
+/// second scan finds them.
+const WAIT_FOR_RECORDS: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 /// A remainder tells the operator that waiting will not help. So a failure is reported only after this many attempts,
 /// and a replica that is not ready only after this time.
@@ -114,7 +117,7 @@ impl Job {
                 _ if !is_assigned => "is not deleted yet",
                 None => "is not running",
                 Some(set) => {
-                    let pass = earlier.remove(&group).filter(|_| is_known).or_else(|| self.begin_pass(&set));
+                    let pass = earlier.remove(&group).filter(|_| is_known).or_else(|| self.begin_pass(node, &set));
                     match pass {
                         Some(pass) => {
                             self.passes.insert(group, pass);
@@ -133,9 +136,10 @@ impl Job {
         self.wait = wait.map(|why| (since, why));
     }
 
-    fn begin_pass(&mut self, set: &Arc<PartitionSet>) -> Option<ErasurePass> {
+    fn begin_pass(&mut self, node: &LocalNode, set: &Arc<PartitionSet>) -> Option<ErasurePass> {
         let repairs = set.group().log().copied();
-        let pass = ErasurePass::begin(set, &self.erasure)?;
+        let has_waited = self.wait.as_ref().is_some_and(|(since, _)| timer_now() >= *since + WAIT_FOR_RECORDS);
+        let pass = ErasurePass::begin(set, &self.erasure, has_waited && has_whole_log(node, set))?;
         self.round.copies.insert(set.group_id(), (Arc::downgrade(set), repairs));
         Some(pass)
     }
@@ -253,6 +257,13 @@ impl Job {
         }
         report
     }
+}
+
+/// Whether the leader reports the replica as in sync, and the replica has applied every entry that it has.
+fn has_whole_log(node: &LocalNode, set: &PartitionSet) -> bool {
+    let last = set.group().log().state().last.map(|at| at.index);
+    let applied = set.group().machine().read().applied().map(|at| at.index.get());
+    applied >= last && node.leaders.is_in_sync(set.group_id(), node.id()) == Some(true)
 }
 
 /// Returns whether the catalog has the command.
