@@ -24,6 +24,8 @@ pub const ORIGINAL_HEADER: &str = "busbar-dlq-original";
 /// The header of a replayed record that holds the dead letter's `TOPIC/PARTITION/OFFSET`. Each replay adds one, so a
 /// record that fails repeatedly shows its history.
 pub const REPLAYED_HEADER: &str = "busbar-dlq-replayed";
+/// Like [`REPLAYED_HEADER`], but with the topic's id, which tells the topic from a later one of its name.
+pub const REPLAYED_ID_HEADER: &str = "busbar-dlq-replayed-id";
 /// The header of a replayed record that holds the offset of its journal entry.
 pub const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
 

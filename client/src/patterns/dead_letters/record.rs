@@ -5,7 +5,7 @@
 
 use std::{fmt, ops::Deref, str::FromStr};
 
-use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
+use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, REPLAYED_ID_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
 pub(super) use busbar_delivery::dead_letter::{ENTRY_HEADER, REPLAYED_HEADER};
 use busbar_delivery::seal::{SEAL_DIGITS, SEAL_HEADER};
 use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};
@@ -233,8 +233,8 @@ impl DeadLetterRecord {
         format!("{}/{}/{}", self.topic(), self.partition(), self.offset())
     }
 
-    /// Builds the record that a replay publishes to the topic `to`.
-    pub(super) fn replay(&self, to: &str, corrected_value: Option<&Bytes>) -> Record {
+    /// Builds the record that a replay publishes to the topic `to`. `from` is the id of the dead-letter topic.
+    pub(super) fn replay(&self, from: TopicId, to: &str, corrected_value: Option<&Bytes>) -> Record {
         let mut record = Record::new(corrected_value.unwrap_or(self.value()).clone());
         record.key = self.original_key().cloned();
         record.tombstone = self.is_null() && corrected_value.is_none();
@@ -247,7 +247,12 @@ impl DeadLetterRecord {
                 record = record.header(CHECKED_HEADER, checked.to_string());
             }
         }
-        record.header(REPLAYED_HEADER, self.location())
+
+        for (name, value) in self.record.headers().filter(|(name, _)| *name == REPLAYED_ID_HEADER) {
+            record.headers.push((name.to_owned(), value.clone()));
+        }
+        let location_by_id = format!("{from}/{}/{}", self.partition(), self.offset());
+        record.header(REPLAYED_ID_HEADER, location_by_id).header(REPLAYED_HEADER, self.location())
     }
 }
 

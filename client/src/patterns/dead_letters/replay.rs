@@ -549,7 +549,7 @@ impl<'a> Replay<'a> {
 
     /// Builds the record that replays a dead letter to the topic `to` under a journal entry.
     fn record(&self, letter: &DeadLetterRecord, to: &str, entry: u64) -> Record {
-        letter.replay(to, self.corrected_value.as_ref()).header(ENTRY_HEADER, entry.to_string())
+        letter.replay(self.lineage.id(), to, self.corrected_value.as_ref()).header(ENTRY_HEADER, entry.to_string())
     }
 
     /// The record for size checks. The entry's offset is not known yet, so the header has the longest possible offset.

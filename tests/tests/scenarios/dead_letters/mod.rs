@@ -45,6 +45,8 @@ async fn stored(client: &Client, topic: &str) -> anyhow::Result<BTreeMap<u32, Ve
         while (records.len() as u64) < state.high_watermark {
             let record = tokio::time::timeout(LIMIT, consumer.next()).await.context("no record")??;
             let record = record.context("the consumer was closed")?;
+            let count = |wanted: &str| record.headers().filter(|(name, _)| *name == wanted).count();
+            assert_eq!(count("busbar-dlq-replayed-id"), count("busbar-dlq-replayed"));
             let replays = record.headers().filter(|(name, _)| *name == "busbar-dlq-replayed");
             let replays = replays.map(|(_, location)| String::from_utf8_lossy(location).into_owned()).collect();
             ensure!(record.header("busbar-dlq-reason").is_none(), "a replay kept the dead-letter headers");

@@ -3,7 +3,7 @@
 //! | copy | its headers name |
 //! |---|---|
 //! | dead letter | the original, by the topic's id or else its name. A letter of a letter names both. |
-//! | replay | each dead letter that it has been, by the topic's name |
+//! | replay | each dead letter that it has been, by the topic's id, or by its name if the replay has no id |
 //! | replay to one group | also the original's offset, in the twin partition |
 //! | shadow copy | the original, by the topic's name |
 //!
@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use busbar_delivery::{
-    dead_letter::{ORIGINAL_HEADER, REPLAYED_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER},
+    dead_letter::{ORIGINAL_HEADER, REPLAYED_HEADER, REPLAYED_ID_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER},
     key_expiry::ORIGIN_HEADER,
 };
 use busbar_machine::catalog::{Catalog, Role};
@@ -100,6 +100,7 @@ impl Originals {
         let mut letter = Letter::default();
         let mut is_copy = false;
         let mut is_replay = false;
+        let mut is_replay_by_id = None;
         let mut is_shadow = false;
         for (name, value) in headers.filter(|(name, _)| name.starts_with(b"busbar-")) {
             let text = value.and_then(|value| str::from_utf8(value).ok()).unwrap_or_default();
@@ -114,6 +115,9 @@ impl Originals {
                 "busbar-dlq-batch-records" => letter.records = text.parse().ok(),
                 ORIGINAL_HEADER => is_copy |= self.has_twin(partition, text),
                 REPLAYED_HEADER => is_replay |= self.0.iter().any(|source| source.has_location(text)),
+                REPLAYED_ID_HEADER => {
+                    *is_replay_by_id.get_or_insert(false) |= self.0.iter().any(|source| source.has_id_location(text));
+                }
                 ORIGIN_HEADER => {
                     is_shadow = self.0.iter().any(|source| source.has_shadows && source.has_location(text));
                     is_replay = false;
@@ -121,7 +125,7 @@ impl Originals {
                 _ => {}
             }
         }
-        is_copy || is_replay || is_shadow || self.has_letter(&letter)
+        is_copy || is_replay_by_id.unwrap_or(is_replay) || is_shadow || self.has_letter(&letter)
     }
 
     fn has_letter(&self, letter: &Letter<'_>) -> bool {
@@ -151,11 +155,20 @@ impl Source {
 
     /// `location` is `TOPIC/PARTITION/OFFSET`.
     fn has_location(&self, location: &str) -> bool {
-        let mut fields = location.split('/');
-        let is_named = fields.next().is_some_and(|name| self.has_name(name));
+        location.split_once('/').is_some_and(|(name, position)| self.has_name(name) && self.has_position(position))
+    }
+
+    /// `location` is `TOPIC_ID/PARTITION/OFFSET`.
+    fn has_id_location(&self, location: &str) -> bool {
+        let has_id = |id: &str| id.parse::<TopicId>().is_ok_and(|id| self.id == Some(id));
+        location.split_once('/').is_some_and(|(id, position)| has_id(id) && self.has_position(position))
+    }
+
+    fn has_position(&self, position: &str) -> bool {
+        let mut fields = position.split('/');
         let partition = fields.next().and_then(|text| text.parse().ok());
         let offset = fields.next().and_then(|text| text.parse().ok());
-        is_named && partition.zip(offset).is_some_and(|(partition, offset)| self.has_any(partition, offset, 1))
+        partition.zip(offset).is_some_and(|(partition, offset)| self.has_any(partition, offset, 1))
     }
 }
 
@@ -197,6 +210,19 @@ mod tests {
             ("dlq-topic=t, dlq-partition=2, dlq-offset=7".to_owned(), false),
             ("dlq-topic=t, dlq-partition=3, dlq-offset=5, dlq-batch-records=3".to_owned(), true),
             ("dlq-topic=t, dlq-partition=3, dlq-offset=5, dlq-batch-records=2".to_owned(), false),
+        ] {
+            assert_eq!(is_copy(&headers, false), want, "{headers}");
+        }
+    }
+
+    #[test]
+    fn a_replay_from_an_earlier_topic_of_the_name_is_no_copy() {
+        let earlier = TopicId::from_bytes([2; 16]);
+        for (headers, want) in [
+            (format!("dlq-replayed-id={earlier}/3/7, dlq-replayed=t/3/7"), false),
+            (format!("dlq-replayed-id={ID}/3/7, dlq-replayed=u/3/7"), true),
+            (format!("dlq-replayed-id={ID}/3/8"), false),
+            (format!("dlq-replayed-id={ID}/3/7, dlq-replayed-id={ID}/3/9"), true),
         ] {
             assert_eq!(is_copy(&headers, false), want, "{headers}");
         }
