@@ -116,6 +116,10 @@ pub struct PartitionRule {
     /// Each of these keys goes below its own offset, so that no older value comes back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub superseded: BTreeMap<KeyTag, Offset>,
+    /// With a key index and no compaction: each erased record's offset, that of its key's next record, and the key.
+    /// These remove nothing. A restore that ends between the two offsets must remove the key's older values.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub successors: BTreeSet<(Offset, Offset, KeyTag)>,
 }
 
 impl PartitionRule {
@@ -133,6 +137,7 @@ impl PartitionRule {
             *known = below.max(*known);
         }
 
+        self.successors.extend(other.successors);
         self.offsets.extend(other.offsets);
         self.offsets.retain(|(start, end)| start < end);
         self.offsets.sort_unstable();

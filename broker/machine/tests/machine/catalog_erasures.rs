@@ -522,7 +522,8 @@ fn the_pieces_of_a_large_request_fit_in_commands_and_add_up() {
     for number in 100..700_u128 {
         let topic = TopicId::from_bytes(number.to_be_bytes());
         let superseded = [(KeyTag::from_bytes([1; 16]), high(0))].into();
-        let rule = PartitionRule { offsets: vec![(high(2), high(1))], keys_below: high(0), superseded };
+        let successors = [(high(2), high(1), KeyTag::from_bytes([2; 16]))].into();
+        let rule = PartitionRule { offsets: vec![(high(2), high(1))], keys_below: high(0), superseded, successors };
         whole.targets.insert(topic, [(last, rule)].into());
         whole.searched.insert(topic, [(last, high(0))].into());
     }

@@ -339,6 +339,18 @@ async fn an_older_value_never_comes_back_in_a_key_index() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_rule_tells_a_restore_which_record_follows_each_erased_one() {
+    let (node, site) = Site::start(1, indexed(Cleanup::Delete)).await;
+    site.put(TOPIC, 0, &["a=1", "a=2", "b=1", "b=2"]).await;
+    let id = site.erase(&by_offset(TOPIC, 0, &[1, 2])).await.id;
+
+    let rule = site.broker().catalog().read(|it| it.erasures().get(id)?.rule(TOPIC, PartitionId::new(0))).unwrap();
+    let successors = rule.partition.successors.iter().map(|(erased, next, _)| (erased.get(), next.get()));
+    assert_eq!(Vec::from_iter(successors), [(1, 4), (2, 3)]);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_a_history_with_a_hole_is_truncated() {
     let (node, site) = Site::start(1, indexed(Cleanup::Delete)).await;
     site.put(TOPIC, 0, &["hole=1", "hole=2", "hole=3", "hole=4", "last=1", "last=2", "all=1", "all=2", "kept=1"]).await;

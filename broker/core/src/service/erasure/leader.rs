@@ -329,8 +329,13 @@ impl Job {
         response.tombstones = replica.end_erased_versions(versions).await?;
         if !config.cleanup.compacts() {
             for record in &erased {
-                let Some((key, _)) = &record.key else { continue };
-                if let Some(next) = next_value(replica, key, record.offset, offsets).await? {
+                let Some((key, tagged)) = &record.key else { continue };
+                let next = next_record(replica, key, record.offset).await?;
+                response.keys.push(ErasureKey { successor: next.unwrap_or(replica.bounds().1).get(), ..tagged.clone() });
+                // A history begins anew after a tombstone.
+                if let Some(next) = next.filter(|next| !offsets.contains(*next))
+                    && !is_tombstone(replica, next).await?
+                {
                     response.broken_histories.push(ErasureRange { partition, start: next.get(), end: next.get() + 1 });
                 }
             }
@@ -433,25 +438,19 @@ fn cuts_batch(partition: u32, start: Offset, end: Offset) -> Refusal {
     ))
 }
 
-/// The key's record after the one at `offset`, unless it is erased too. A tombstone is left out, because a history
-/// begins anew there.
-async fn next_value(
-    replica: &Arc<Replica>,
-    key: &[u8],
-    offset: Offset,
-    erased: &Ranges,
-) -> Result<Option<Offset>, Refusal> {
+/// The key's record after the one at `offset`.
+async fn next_record(replica: &Replica, key: &[u8], offset: Offset) -> Result<Option<Offset>, Refusal> {
     let newest_first = false;
     let later = offset.advance(1)..ALL_OFFSETS_END;
     let found = replica.key_index()?.history(KeyHash::of(key), later, 1, newest_first).await?;
-    let Some(next) = found.first().map(|next| next.offset).filter(|next| !erased.contains(*next)) else {
-        return Ok(None);
-    };
+    Ok(found.first().map(|next| next.offset))
+}
 
-    let mut scan = Scan::new(replica, next..next.advance(1), Isolation::Uncommitted)?;
+async fn is_tombstone(replica: &Arc<Replica>, offset: Offset) -> Result<bool, Refusal> {
+    let mut scan = Scan::new(replica, offset..offset.advance(1), Isolation::Uncommitted)?;
     let mut is_tombstone = false;
     while let Some(found) = scan.next(|record: &RawRecord<'_>| Some(record.is_tombstone)).await? {
         is_tombstone |= found.contains(&true);
     }
-    Ok((!is_tombstone).then_some(next))
+    Ok(is_tombstone)
 }

@@ -153,7 +153,7 @@ pub(super) fn of_limits(node: &LocalNode, catalog: &Catalog, erasure: &Erasure, 
     }
 
     let mut rules = erasure.targets.values().flat_map(BTreeMap::values);
-    if !erasure.keys.is_empty() || rules.any(|rule| !rule.superseded.is_empty()) {
+    if !erasure.keys.is_empty() || rules.any(|rule| !rule.superseded.is_empty() || !rule.successors.is_empty()) {
         let message =
             "the catalog keeps a salted hash of each key, so that a node with a restored disk erases it again";
         let mut hashes = note(STAYS, "", message);

@@ -407,7 +407,12 @@ impl Part {
         }
         for key in &self.prepared.keys {
             let Some(tag) = KeyTag::from_slice(&key.tag) else { continue };
-            let below = rules.entry(key.partition).or_default().superseded.entry(tag).or_default();
+            let rule = rules.entry(key.partition).or_default();
+            if key.successor > 0 {
+                rule.successors.insert((Offset::new(key.below.saturating_sub(1)), Offset::new(key.successor), tag));
+                continue;
+            }
+            let below = rule.superseded.entry(tag).or_default();
             *below = Offset::new(key.below).max(*below);
         }
         rules.into_iter().map(|(partition, rule)| (PartitionId::new(partition), rule)).collect()

@@ -64,9 +64,33 @@ fn restored_piece(erasure: &Erasure, topics: &[PlannedTopic]) -> ErasurePiece {
     piece
 }
 
-/// The part of a rule below `end`.
+/// The part of a rule below `end`. If an erased record becomes its key's last, the older values go too: the restore
+/// lacks the key's tombstone, and has no key to write another.
 fn cut(rule: &PartitionRule, end: Offset) -> PartitionRule {
     let offsets = rule.offsets.iter().filter(|(from, _)| *from < end).map(|&(from, to)| (from, to.min(end))).collect();
-    let superseded: BTreeMap<_, _> = rule.superseded.iter().map(|(tag, below)| (*tag, end.min(*below))).collect();
-    PartitionRule { offsets, keys_below: rule.keys_below.min(end), superseded }
+    let mut superseded: BTreeMap<_, _> = rule.superseded.iter().map(|(tag, below)| (*tag, end.min(*below))).collect();
+    for (erased, _, tag) in rule.successors.iter().filter(|(erased, next, _)| *erased < end && end <= *next) {
+        let below = superseded.entry(*tag).or_default();
+        *below = erased.advance(1).max(*below);
+    }
+    let successors = rule.successors.iter().filter(|(_, next, _)| *next < end).copied().collect();
+    PartitionRule { offsets, keys_below: rule.keys_below.min(end), superseded, successors }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_machine::partition::erasure::KeyTag;
+
+    use super::*;
+
+    #[test]
+    fn older_values_go_only_if_the_erased_record_would_be_its_keys_last() {
+        let at = Offset::new;
+        let tag = KeyTag::from_bytes([1; 16]);
+        let successors = [(at(3), at(6), tag)].into();
+        let rule = PartitionRule { offsets: vec![(at(3), at(4))], successors, ..PartitionRule::default() };
+        for (end, want) in [(3, None), (4, Some(at(4))), (6, Some(at(4))), (7, None)] {
+            assert_eq!(cut(&rule, at(end)).superseded.get(&tag).copied(), want, "{end}");
+        }
+    }
 }

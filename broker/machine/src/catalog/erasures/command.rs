@@ -154,7 +154,7 @@ impl Pieces {
 
     fn add_target(&mut self, topic: TopicId, target: Target) {
         self.with_room(ITEM_BYTES_MAX).targets.entry(topic).or_default();
-        for (partition, PartitionRule { offsets, keys_below, superseded }) in target {
+        for (partition, PartitionRule { offsets, keys_below, superseded, successors }) in target {
             // The older values go first, or a reader would take one of them for the key's latest.
             for (tag, below) in superseded {
                 self.rule(topic, partition).superseded.insert(tag, below);
@@ -162,6 +162,10 @@ impl Pieces {
             self.rule(topic, partition).keys_below = keys_below;
             for range in offsets {
                 self.rule(topic, partition).offsets.push(range);
+            }
+            // These go last, because the catalog drops a rule that removes nothing.
+            for successor in successors {
+                self.rule(topic, partition).successors.insert(successor);
             }
         }
     }

@@ -123,7 +123,8 @@ impl Erasure {
 
     /// The tags, ranges and partition rules, which count against the table's limit.
     pub(super) fn items(&self) -> usize {
-        self.keys.len() + self.rules().map(|rule| 1 + rule.offsets.len() + rule.superseded.len()).sum::<usize>()
+        let items = |rule: &PartitionRule| 1 + rule.offsets.len() + rule.superseded.len() + rule.successors.len();
+        self.keys.len() + self.rules().map(items).sum::<usize>()
     }
 
     pub(super) fn ranges(&self) -> usize {
