@@ -26,8 +26,8 @@ use crate::{
     delayed_ranges::DelayedRange,
     ranges::Ranges,
     state::{
-        DeliveryHistory, LeaseRun, STATE_BYTES_MAX, State, StateError, VERSION_WITH_LEASES, WAIT_MAX, checked_advance, get, get_delayed,
-        get_id, put_delayed,
+        DeliveryHistory, LeaseRun, STATE_BYTES_MAX, State, StateError, VERSION_WITH_LEASES, WAIT_MAX, checked_advance,
+        get, get_delayed, get_id, put_delayed,
     },
 };
 

@@ -430,7 +430,11 @@ fn put_given_up(out: &mut Vec<u8>, mut at: Offset, given_up: &[(Offset, Arc<str>
 /// Takes a record's offset, the reason for giving it up, and the number of the state's bytes after that reason.
 type OnReason<'a> = &'a mut dyn FnMut(Offset, &str, usize);
 
-fn get_given_up(from: &mut &[u8], mut at: Offset, on_reason: OnReason<'_>) -> Result<Vec<(Offset, Arc<str>)>, StateError> {
+fn get_given_up(
+    from: &mut &[u8],
+    mut at: Offset,
+    on_reason: OnReason<'_>,
+) -> Result<Vec<(Offset, Arc<str>)>, StateError> {
     let count = get(from)?;
     let record = |_| {
         at = checked_advance(at, get(from)?)?;

@@ -128,7 +128,15 @@ impl History {
     fn read_page(&mut self) -> BoxFuture<'_, Result<HistoryPage, ClientError>> {
         Box::pin(async move {
             let (topic, response, _turn) = self.ask().await?;
-            let v1::KeyHistoryResponse { incarnation, batches, has_more, log_start, current, is_compacted, erasure_count } = response;
+            let v1::KeyHistoryResponse {
+                incarnation,
+                batches,
+                has_more,
+                log_start,
+                current,
+                is_compacted,
+                erasure_count,
+            } = response;
             if self.incarnation.is_some_and(|first| first != incarnation) {
                 let message = "the topic was created again or restored since the first page: read the history again";
                 return Err(Refusal::new(Reason::FailedPrecondition, message).into());
@@ -153,7 +161,14 @@ impl History {
             let has_more = has_more || batches.next().is_some();
             self.has_ended = !has_more;
             self.incarnation = Some(incarnation);
-            Ok(HistoryPage { records, has_more, current: current.map(Version::from), log_start, is_compacted, erasure_count })
+            Ok(HistoryPage {
+                records,
+                has_more,
+                current: current.map(Version::from),
+                log_start,
+                is_compacted,
+                erasure_count,
+            })
         })
     }
 

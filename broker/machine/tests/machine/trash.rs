@@ -315,7 +315,8 @@ fn an_overwrite_reaches_the_commit_and_the_passes_also_while_they_are_hidden() {
 
         let overwrite = group::StateOverwrite::new(reader(), KEY, b"secret", "******".into());
         let _ = apply(&mut shard, change(None, queue::Change::Overwrite(overwrite)));
-        let states = shard.group(&reader()).unwrap().stored_states().map(|(_, _, state)| String::from_utf8_lossy(state));
+        let states =
+            shard.group(&reader()).unwrap().stored_states().map(|(_, _, state)| String::from_utf8_lossy(state));
         let states: Vec<_> = states.filter(|state| !state.is_empty()).collect();
         assert_eq!(states, ["other!", "******", "******+"]);
     }

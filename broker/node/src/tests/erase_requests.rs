@@ -415,6 +415,29 @@ async fn a_shared_dead_letter_topic_loses_only_this_topics_letters_of_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_key_takes_its_dead_letters_that_have_only_metadata() {
+    let (node, site) = Site::start(1, TopicConfig::default()).await;
+    site.create("t.dlq", LETTERS, 1, TopicConfig::default()).await;
+    site.put(TOPIC, 0, &["a=secret", "b=kept"]).await;
+    let metadata_of = |offset: u64| [vec![("busbar-dlq-key-bytes", "1".to_owned())], letter_of(TOPIC, offset)].concat();
+    site.put_copy(LETTERS, "=secret", metadata_of(0)).await;
+    site.put_copy(LETTERS, "=kept", metadata_of(1)).await;
+    site.put_copy(LETTERS, "a=secret", letter_of(TOPIC, 0)).await;
+
+    let request = by_key(TOPIC, &["a"]);
+    let is_untraced = |response: &EraseResponse| response.notes.iter().any(|it| it.message.contains("only metadata"));
+    let preview = site.preview(&request).await;
+    assert_eq!(rows(&preview), [("t", Some(1), 0), ("t.dlq", Some(2), 0)]);
+    assert!(!is_untraced(&preview));
+    site.erase(&request).await;
+    assert_eq!(site.read(LETTERS, 0).await, "1:=kept");
+
+    site.put_copy(LETTERS, "=orphan", metadata_of(0)).await;
+    assert!(is_untraced(&site.preview(&request).await));
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_undelete_brings_back_no_key_that_was_erased_in_the_trash() {
     let (node, site) = Site::start(1, indexed(Cleanup::Compact)).await;
     site.create("t.dlq", LETTERS, 1, TopicConfig::default()).await;

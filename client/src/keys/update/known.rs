@@ -67,7 +67,12 @@ impl KnownHistory {
     pub(super) fn anchor(&self) -> Option<Anchor> {
         let oldest = self.tombstone.or_else(|| self.records.first().map(KeyRecord::version))?;
         let newest = self.version().unwrap_or(oldest);
-        (!self.is_compacted).then_some(Anchor { oldest, newest, log_start: self.log_start, erasure_count: self.erasure_count })
+        (!self.is_compacted).then_some(Anchor {
+            oldest,
+            newest,
+            log_start: self.log_start,
+            erasure_count: self.erasure_count,
+        })
     }
 
     /// Adds what a load from [`Self::anchor`] has found.

@@ -5,7 +5,9 @@
 
 use std::{fmt, ops::Deref, str::FromStr};
 
-use busbar_delivery::dead_letter::{CLAIM_HEADER, ORIGINAL_HEADER, REPLAYED_ID_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position};
+use busbar_delivery::dead_letter::{
+    CLAIM_HEADER, ORIGINAL_HEADER, REPLAYED_ID_HEADER, TOPIC_HEADER, TOPIC_ID_HEADER, original_position,
+};
 pub(super) use busbar_delivery::dead_letter::{ENTRY_HEADER, REPLAYED_HEADER};
 use busbar_delivery::seal::{SEAL_DIGITS, SEAL_HEADER};
 use busbar_proto::{TopicId, derived::ReplayTopic, policy::PolicyRef};

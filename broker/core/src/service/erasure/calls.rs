@@ -123,10 +123,7 @@ pub(super) async fn read_ranges(
 
         request.partitions = request.ranges.iter().map(|range| range.partition).collect();
         let response = ask_leaders(node, topic, &request).await?;
-        let ends: BTreeMap<u32, u64> = response.bounds.iter().map(|read| (read.partition, read.end)).collect();
-        for range in &mut request.ranges {
-            range.start = ends.get(&range.partition).copied().unwrap_or(range.start);
-        }
+        skip_read(&mut request.ranges, &response);
 
         merge(&mut all, response);
         if all.found.len() > ERASE_RANGES_MAX {
@@ -138,6 +135,15 @@ pub(super) async fn read_ranges(
         }
         is_late = deadline.is_some_and(|deadline| timer_now() >= deadline);
     }
+}
+
+/// Leaves in `ranges` what the leaders have yet to read.
+pub(super) fn skip_read(ranges: &mut Vec<ErasureRange>, response: &PrepareErasureResponse) {
+    let ends: BTreeMap<u32, u64> = response.bounds.iter().map(|read| (read.partition, read.end)).collect();
+    ranges.retain_mut(|range| {
+        range.start = ends.get(&range.partition).copied().unwrap_or(range.start);
+        range.start < range.end
+    });
 }
 
 /// Returns the nodes that have not confirmed in time that they hide the records of this version of the erasures.

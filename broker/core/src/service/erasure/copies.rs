@@ -79,6 +79,20 @@ struct Letter<'a> {
     records: Option<u64>,
 }
 
+impl<'a> Letter<'a> {
+    /// Takes one header. The topic's name begins a new set.
+    fn read(&mut self, name: &str, text: &'a str) {
+        match name {
+            TOPIC_HEADER => *self = Self { topic: text, ..Self::default() },
+            TOPIC_ID_HEADER => self.topic_id = text.parse().ok(),
+            "busbar-dlq-partition" => self.partition = text.parse().ok(),
+            "busbar-dlq-offset" => self.offset = text.parse().ok(),
+            "busbar-dlq-batch-records" => self.records = text.parse().ok(),
+            _ => {}
+        }
+    }
+}
+
 impl Originals {
     pub(super) fn new(sources: &[ErasureSource]) -> Self {
         let decode = |source: &ErasureSource| Source {
@@ -107,12 +121,8 @@ impl Originals {
             match str::from_utf8(name).unwrap_or_default() {
                 TOPIC_HEADER => {
                     is_copy |= self.has_letter(&letter);
-                    letter = Letter { topic: text, ..Letter::default() };
+                    letter.read(TOPIC_HEADER, text);
                 }
-                TOPIC_ID_HEADER => letter.topic_id = text.parse().ok(),
-                "busbar-dlq-partition" => letter.partition = text.parse().ok(),
-                "busbar-dlq-offset" => letter.offset = text.parse().ok(),
-                "busbar-dlq-batch-records" => letter.records = text.parse().ok(),
                 ORIGINAL_HEADER => is_copy |= self.has_twin(partition, text),
                 REPLAYED_HEADER => is_replay |= self.0.iter().any(|source| source.has_location(text)),
                 REPLAYED_ID_HEADER => {
@@ -122,10 +132,31 @@ impl Originals {
                     is_shadow = self.0.iter().any(|source| source.has_shadows && source.has_location(text));
                     is_replay = false;
                 }
-                _ => {}
+                name => letter.read(name, text),
             }
         }
         is_copy || is_replay_by_id.unwrap_or(is_replay) || is_shadow || self.has_letter(&letter)
+    }
+
+    /// The partition and offset of the original, if these headers are of a dead letter that has left out its key.
+    pub(super) fn keyed_original<'a>(
+        &self,
+        headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
+    ) -> Option<(u32, Offset)> {
+        let mut letter = Letter::default();
+        let mut had_key = false;
+        let mut sets = 0;
+        for (name, value) in headers.filter(|(name, _)| name.starts_with(b"busbar-dlq-")) {
+            let name = str::from_utf8(name).unwrap_or_default();
+            let text = value.and_then(|value| str::from_utf8(value).ok()).unwrap_or_default();
+            had_key |= name == "busbar-dlq-key-bytes" && text != "0";
+            sets += usize::from(name == TOPIC_HEADER);
+            // Such a letter has none of its record's headers, so its metadata is the first set.
+            if sets <= 1 {
+                letter.read(name, text);
+            }
+        }
+        (had_key && self.has_letter(&letter)).then_some((letter.partition?, Offset::new(letter.offset?)))
     }
 
     fn has_letter(&self, letter: &Letter<'_>) -> bool {

@@ -83,7 +83,8 @@ pub(in crate::service) async fn respond(
     let job = Job { tagger: Tagger { salt, partitions: topic.partition_count() }, keys, offsets, request };
 
     match job.request.step() {
-        Step::Search | Step::FindKeys => job.read(&replicas).await,
+        Step::Search | Step::FindKeys | Step::FindOriginals => job.read(&replicas).await,
+        Step::MatchKeys => job.match_keys(&replicas).await,
         Step::Prepare => {
             let mut preparations = Vec::new();
             for replica in &replicas {
@@ -178,10 +179,11 @@ impl Job {
     async fn read(&self, replicas: &[Arc<Replica>]) -> Result<PrepareErasureResponse, Refusal> {
         let deadline = deadline_after(READ_TIME);
         let tagger = self.tagger;
-        let is_search = self.request.step() == Step::Search;
+        let step = self.request.step();
+        let is_search = step != Step::FindKeys;
+        let without_keys = self.request.without_keys;
         let originals = Arc::new(Originals::new(&self.request.sources));
-        let tags = self.request.key_tags.iter().filter_map(|tag| KeyTag::from_slice(tag));
-        let tags = Arc::new(tags.collect::<BTreeSet<KeyTag>>());
+        let tags = self.tags();
         // A dead letter of an aborted transaction still has the original's bytes.
         let isolation = if is_search { Isolation::Uncommitted } else { Isolation::Committed };
 
@@ -202,11 +204,14 @@ impl Job {
             let tags = tags.clone();
             let select = move |record: &RawRecord<'_>| {
                 let has_key = || record.key.is_some_and(|key| tags.contains(&tagger.tag(key)));
-                if is_search {
-                    let is_copy = originals.has_copy(partition, record.headers()) && (tags.is_empty() || has_key());
-                    is_copy.then_some((record.offset, None))
+                let position = (partition, record.offset);
+                if step == Step::FindOriginals {
+                    originals.keyed_original(record.headers()).map(|original| (original, None))
+                } else if is_search {
+                    let is_copy = originals.has_copy(partition, record.headers());
+                    (is_copy && (tags.is_empty() || has_key() != without_keys)).then_some((position, None))
                 } else {
-                    has_key().then(|| (record.offset, tagger.key_of(partition, record)))
+                    has_key().then(|| (position, tagger.key_of(partition, record)))
                 }
             };
 
@@ -215,7 +220,7 @@ impl Job {
             let mut is_over = false;
             while !is_over && let Some(found) = scan.next(select.clone()).await? {
                 response.records += found.len() as u64;
-                for (offset, key) in found {
+                for ((partition, offset), key) in found {
                     match key {
                         Some(key) => drop(last_of_keys.insert(key.tag.clone(), key)),
                         None => copies.entry(partition).or_default().insert(offset, offset.advance(1)),
@@ -237,6 +242,36 @@ impl Job {
         }
         response.found = ranges_of(&copies);
         Ok(response)
+    }
+
+    fn tags(&self) -> Arc<BTreeSet<KeyTag>> {
+        Arc::new(self.request.key_tags.iter().filter_map(|tag| KeyTag::from_slice(tag)).collect())
+    }
+
+    /// Finds those of the records at the offsets that have one of the keys, and counts all that are still stored.
+    async fn match_keys(&self, replicas: &[Arc<Replica>]) -> Result<PrepareErasureResponse, Refusal> {
+        let tagger = self.tagger;
+        let tags = self.tags();
+        let select = move |record: &RawRecord<'_>| {
+            Some((record.offset, record.key.is_some_and(|key| tags.contains(&tagger.tag(key)))))
+        };
+
+        let mut records = 0;
+        let mut matches = Selection::new();
+        for replica in replicas {
+            let partition = replica.partition().get();
+            let ranges: Vec<_> = self.offsets.get(&partition).map(|it| it.iter().collect()).unwrap_or_default();
+            for (start, end) in ranges {
+                let mut scan = Scan::new(replica, start..end, Isolation::Uncommitted)?;
+                while let Some(found) = scan.next(select.clone()).await? {
+                    records += found.len() as u64;
+                    for (offset, _) in found.into_iter().filter(|(_, has_key)| *has_key) {
+                        matches.entry(partition).or_default().insert(offset, offset.advance(1));
+                    }
+                }
+            }
+        }
+        Ok(PrepareErasureResponse { found: ranges_of(&matches), records, ..PrepareErasureResponse::default() })
     }
 
     /// Counts the keys' records that the index has: in a compacted topic, only their current values.
@@ -331,7 +366,9 @@ impl Job {
             for record in &erased {
                 let Some((key, tagged)) = &record.key else { continue };
                 let next = next_record(replica, key, record.offset).await?;
-                response.keys.push(ErasureKey { successor: next.unwrap_or(replica.bounds().1).get(), ..tagged.clone() });
+                response
+                    .keys
+                    .push(ErasureKey { successor: next.unwrap_or(replica.bounds().1).get(), ..tagged.clone() });
                 // A history begins anew after a tombstone.
                 if let Some(next) = next.filter(|next| !offsets.contains(*next))
                     && !is_tombstone(replica, next).await?

@@ -267,7 +267,7 @@ fn erased_topic(part: &Part) -> ops::ErasedTopic {
     erased.is_in_trash = part.member.is_in_trash;
     erased.partitions = if part.has_keys { topic.partition_count() } else { part.offsets.len() as u32 };
     erased.records = if part.has_keys {
-        part.counted.filter(|counted| counted.is_complete).map(|counted| counted.records)
+        part.counted.filter(|counted| counted.is_complete).map(|counted| counted.records + part.prepared.records)
     } else {
         Some(part.prepared.records)
     };

@@ -51,6 +51,13 @@ pub(super) fn of_plan(plan: &Plan) -> Vec<ErasureNote> {
                        placed a key in several partitions, erase it by key";
         notes.push(note(PREVIEW, name, message));
     }
+    for topic in &plan.with_untraced_letters {
+        let message = format!(
+            "'{topic}' has dead letters with only metadata, and not all were traced to their keys: if a reason quotes \
+             an erased record, erase that letter by its offset"
+        );
+        notes.push(note(OTHER_TOPIC, topic, message));
+    }
     if root.prepared.has_replays {
         let message = "a record is the replay of a dead letter: to erase that letter and its original too, erase the \
                        original's offset, which `busbar dlq show` shows";

@@ -5,6 +5,8 @@
 //! - Nothing changes before all leaders have answered a dry run, and all limits are checked.
 //! - Owners' bounds are taken first. So a copy above a topic's searched end has a source that the next search knows.
 
+mod keyless;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -51,6 +53,8 @@ pub(super) struct Plan {
     pub(super) is_search_complete: bool,
     /// False if there was no time to read all partitions for older values.
     pub(super) has_all_older_values: bool,
+    /// The topics in which a dead letter without its key may stay, because its original is gone or time has run out.
+    pub(super) with_untraced_letters: BTreeSet<String>,
 }
 
 /// What one topic loses.
@@ -113,6 +117,7 @@ impl Plan {
         }
 
         plan.add_copies(sources, Some(deadline_after(SEARCH_TIME))).await?;
+        plan.add_keyless_letters(deadline_after(SEARCH_TIME)).await?;
         plan.add_older_values(Some(deadline_after(OLDER_VALUES_TIME))).await?;
         plan.check_limits()?;
         Ok(plan)
@@ -217,7 +222,17 @@ impl Plan {
 
     fn new(node: Arc<LocalNode>, root: TopicId, salt: Salt, tags: BTreeSet<KeyTag>) -> Self {
         let keys = Vec::new();
-        Self { node, root, salt, keys, tags, parts: Vec::new(), is_search_complete: true, has_all_older_values: true }
+        Self {
+            node,
+            root,
+            salt,
+            keys,
+            tags,
+            parts: Vec::new(),
+            is_search_complete: true,
+            has_all_older_values: true,
+            with_untraced_letters: BTreeSet::new(),
+        }
     }
 
     /// A part whose search covers all records of the partitions that it concerns.
@@ -243,7 +258,7 @@ impl Plan {
         let mut request = self.request(Step::Prepare, &part.member);
         request.dry_run = is_dry_run;
         request.ranges = ranges_of(&part.offsets);
-        request.partitions = if part.offsets.is_empty() {
+        request.partitions = if part.has_keys || part.offsets.is_empty() {
             (0..topic.partition_count()).collect()
         } else {
             part.offsets.keys().copied().collect()
@@ -280,8 +295,9 @@ impl Plan {
             if widened.contains(&part.member.topic.id) {
                 // A replay that the search has found is no news to the caller.
                 let has_replays = part.prepared.has_replays;
+                let bounds = part.prepared.bounds.clone();
                 let is_dry_run = true;
-                part.prepared = PrepareErasureResponse { has_replays, ..self.prepare(part, is_dry_run).await? };
+                part.prepared = PrepareErasureResponse { bounds, has_replays, ..self.prepare(part, is_dry_run).await? };
             }
         }
         self.parts = parts;
