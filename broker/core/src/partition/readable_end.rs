@@ -1,5 +1,5 @@
-//! Finds the offset after the last record that a reader of committed records gets. Only markers, aborted records, erased
-//! records and open transactions follow it, so a group that has reached it has no lag.
+//! Finds the offset after the last record that a reader of committed records gets. Only markers, aborted records,
+//! erased records and open transactions follow it, so a group that has reached it has no lag.
 //!
 //! The state machine does not know that offset. The log is searched backwards, and no part of it twice.
 

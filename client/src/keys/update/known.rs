@@ -1,8 +1,8 @@
 //! What a client knows of a key's history, and how it learns the rest.
 //!
 //! Invariant: the stored records are those that a load from scratch would have returned at the time of the last load.
-//! The client's own records are therefore read back too, with the offsets and timestamps that the leader gave them. After
-//! any erasure in the topic, the next load starts from scratch.
+//! The client's own records are therefore read back too, with the offsets and timestamps that the leader gave them.
+//! After any erasure in the topic, the next load starts from scratch.
 
 use std::any::Any;
 

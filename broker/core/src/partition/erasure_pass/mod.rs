@@ -52,8 +52,8 @@ pub(crate) struct ErasurePass {
 
 impl ErasurePass {
     /// A pass for the erasure's current stage. `None` until the replica has applied all records of the erasure, because
-    /// later entries could come from a replica that still has them. After an accepted loss of records, even the leader's
-    /// log may end earlier. So a leader begins anyway, and so does a follower that `has_whole_log`.
+    /// later entries could come from a replica that still has them. After an accepted loss of records, even the
+    /// leader's log may end earlier. So a leader begins anyway, and so does a follower that `has_whole_log`.
     pub(crate) fn begin(set: &Arc<PartitionSet>, erasure: &Erasure, has_whole_log: bool) -> Option<Self> {
         if set.config().remote.is_restoring {
             return None;

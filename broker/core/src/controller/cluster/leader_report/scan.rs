@@ -1,9 +1,9 @@
 //! Finds the groups that this node leads, with their replicas in sync and their bounds. A group that has lost its
 //! quorum is left out, so that no node names a leader that can't commit.
 //!
-//! A hibernating group (idle, without heartbeats) is examined again only when its log, its term, its erasures or the state
-//! of a node has changed. Between the periodic reports, only groups with a new leader, new members or a joining follower are
-//! examined.
+//! A hibernating group (idle, without heartbeats) is examined again only when its log, its term, its erasures or the
+//! state of a node has changed. Between the periodic reports, only groups with a new leader, new members or a joining
+//! follower are examined.
 
 use std::{collections::BTreeMap, sync::Arc};
 
