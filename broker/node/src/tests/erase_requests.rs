@@ -664,9 +664,10 @@ async fn a_member_hears_of_an_erasure_and_learns_which_of_its_records_are_gone()
         assert_eq!(find(vec![0, 1, 3, 4], 1).await, Ok((vec![0, 3], 4)));
         id
     };
+    let context = CONTEXT;
     let id = tokio::select! {
         biased;
-        ended = fetch.subscribe(&CONTEXT, request, &credit, &reported) => panic!("the subscription ended: {ended:?}"),
+        ended = fetch.subscribe(&context, request, &credit, &reported) => panic!("the subscription ended: {ended:?}"),
         id = member => id,
     };
 
