@@ -123,3 +123,29 @@ async fn each_dead_letter_follows_its_own_origin_unless_a_retention_is_stated() 
     }
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_that_a_queue_has_finished_leaves_with_its_original() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let client = cluster.client().await?;
+    let busbar = Busbar::new(cluster.servers());
+    give_up(&busbar, "t", "finished republished unfinished", " --queue").await?;
+
+    for line in [
+        "dlq replay t.dlq --offset 0",
+        "dlq replay t.dlq --offset 1 --republish",
+        "sub t --group g --queue --until end",
+        "dlq replay t.dlq --offset 2",
+        "topic trim t --partition 0 --before 3",
+    ] {
+        run(&busbar, line).await?;
+    }
+    wait_for_letters(&client, "t.dlq", &["unfinished"]).await?;
+    eventually(LIMIT, "the finished replay leaves", || async {
+        let stored = run(&busbar, "sub t.for-group.g.replay --until end").await?;
+        ensure!(stored == "unfinished\n", "the replay topic has {stored:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}

@@ -369,13 +369,11 @@ fn standings_of(described: &v1::DescribeGroupResponse) -> Standings {
             continue;
         };
 
-        let lost = if !described.is_queue || committed.state.is_empty() {
-            Some(partition.loss.as_ref().map(Removed::of_group).unwrap_or_default())
-        } else if SavedQueue::is_version_5(&committed.state) {
+        let lost = if SavedQueue::is_version_5(&committed.state) {
             SavedQueue::decode(Offset::new(committed.offset), &committed.state, 0).ok().map(|saved| saved.removed)
         } else {
-            // A large description has shortened the queue's state, which then lacks the losses.
-            None
+            // A queue uses a group's format only without losses. A shortened description has them in `loss`.
+            Some(partition.loss.as_ref().map(Removed::of_group).unwrap_or_default())
         };
         let key = PartitionKey { topic, partition: PartitionId::new(partition.partition) };
         standings.extend(lost.map(|lost| (key, (Progress::described(partition), lost))));
