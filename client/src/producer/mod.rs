@@ -405,6 +405,13 @@ impl Producer {
         self.handle.effects().add_to(self.handle.counters().read(used, open.map_or(0, |buffer| buffer.parked())))
     }
 
+    /// Why records wait: the last failure of a partition that has unfinished records, and has stored none since.
+    pub fn last_refusal(&self) -> Option<Refusal> {
+        let of_queue = |queue: &partition_queue::PartitionQueue| queue.last.clone().filter(|_| !queue.is_empty());
+        let cores = self.handle.cores();
+        cores.iter().find_map(|core| core.queues.iter().find_map(|queue| of_queue(&queue.lock())))
+    }
+
     /// What policies have done to this producer's finished records, oldest first. The last 64 effects are kept.
     pub fn policy_effects(&self) -> Vec<PolicyEffect> {
         self.handle.effects().list()

@@ -455,7 +455,10 @@ impl PartitionQueue {
 
         let failed = self.window.refused(attempt, action, now, random);
         let finished = failed.map(|entry| Failures { queue: self, clock }.refused(entry, refusal.clone()));
-        self.last = Some(refusal);
+        // A gap only follows from the refusal of an earlier batch, which names the cause.
+        if refusal.reason != Reason::SequenceGap || self.last.is_none() {
+            self.last = Some(refusal);
+        }
         finished
     }
 

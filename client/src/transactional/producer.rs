@@ -76,6 +76,11 @@ impl TransactionalProducer {
         self.producers.iter().flat_map(Producer::policy_effects).collect()
     }
 
+    /// Why records wait, as in [`Producer::last_refusal`].
+    pub fn last_refusal(&self) -> Option<busbar_proto::Refusal> {
+        self.producers.iter().find_map(Producer::last_refusal)
+    }
+
     /// Begins a transaction. That takes no request, unless the previous one has not ended or was minutes ago. Cancel
     /// safe.
     ///

@@ -254,3 +254,26 @@ async fn each_input_format_gives_its_records() -> anyhow::Result<()> {
     ensure!(endless.stderr.contains("64MiB"), "no \"64MiB\" in: {endless:?}");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_topic_is_named_as_the_cause_of_a_wait() -> anyhow::Result<()> {
+    let (cluster, busbar) = start(&[]).await?;
+    let create = "topic create small --replicas 1 --retention-groups w --retention-bytes 1KiB";
+    busbar.text(&Vec::from_iter(create.split(' '))).await?;
+    let described = busbar.text(&["topic", "describe", "small"]).await?;
+    ensure!(!described.contains("TOPIC_FULL"), "an empty topic is full: {described}");
+
+    busbar.text(&["pub", "small", &numbered_lines(2_000).replace('\n', ",")]).await?;
+    let described = busbar.text(&["topic", "describe", "small"]).await?;
+    ensure!(described.contains("full partitions: 0"), "{described}");
+
+    let mut refused = busbar.start(&["pub", "small", "more"])?;
+    refused.wait_for_stderr("last refusal: TOPIC_FULL").await?;
+    refused.signal(Signal::TERM)?;
+    refused.wait_for_stderr("or for another signal").await?;
+    refused.signal(Signal::TERM)?;
+    let ended = refused.wait().await?;
+    ensure!(ended.stderr.contains("interrupted by a signal; last refusal: TOPIC_FULL"), "no refusal: {ended:?}");
+    ensure!(ended.stderr.contains("--retention-min-age"), "no remedy: {ended:?}");
+    cluster.finish().await
+}

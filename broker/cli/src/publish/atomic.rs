@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{Args, format::RecordParser, input::Input, tally::PolicySummary, tombstone::Spreader};
+use super::{Args, format::RecordParser, input::Input, outage::refusal_text, tally::PolicySummary, tombstone::Spreader};
 use crate::{
     availability::outage_text,
     batching,
@@ -76,12 +76,16 @@ pub(super) async fn run(
         published = run.publish(client, &mut producer) => published,
     };
 
+    let last_refusal = producer.as_ref().and_then(TransactionalProducer::last_refusal);
     if let Some(producer) = producer {
         run.summary.policies = producer.policy_effects().into_iter().map(PolicySummary::from).collect();
         let _ = timeout(CLOSE_TIMEOUT, producer.close()).await;
     }
     if let Err(error) = &published {
         output::diagnose(format_args!("error: {}", outage_text(&output::explain(error))));
+        if let Some(refusal) = last_refusal {
+            output::diagnose(refusal_text(&refusal));
+        }
     }
 
     // The records of an aborted transaction have positions too, but no reader sees them.

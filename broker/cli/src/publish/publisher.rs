@@ -19,7 +19,7 @@ use tokio::sync::{Notify, mpsc};
 use super::{
     format::RecordParser,
     input::Input,
-    outage::OutageWatch,
+    outage::{LastRefusal, OutageWatch, refusal_text},
     pace::Pace,
     positions::Positions,
     tally::{Failure, Tally},
@@ -75,15 +75,18 @@ impl Publisher<'_> {
         let is_abandoned = &Cell::new(false);
         let topic = self.producer.topic().to_owned();
         let denied = &Notify::new();
-        let collector = Collector { topic: &topic, tally, is_abandoned, denied };
+        // The collector can't ask the producer itself: a clone would keep abandoned records in flight.
+        let last_refusal = &LastRefusal::default();
+        let collector = Collector { topic: &topic, tally, is_abandoned, denied, last_refusal };
 
         let sending = async move {
-            let stopped = self.send_until_stopped(in_flight, signals, denied).await;
+            let stopped = self.send_until_stopped(in_flight, signals, denied, last_refusal).await;
             tokio::select! {
                 biased;
                 // The result is ignored, because the collector counts each failed record.
                 _ = self.producer.close() => {}
                 () = shutdown_deadline(signals, stopped.by_signal) => is_abandoned.set(true),
+                never = note_refusals(&self.producer, last_refusal) => match never {},
             }
             tally.borrow_mut().summary.complete(&self.producer);
             // Dropping the producer fails the records that are still in flight, which ends the collector.
@@ -104,6 +107,7 @@ impl Publisher<'_> {
         in_flight: mpsc::Sender<InFlight>,
         signals: &mut ShutdownSignals,
         denied: &Notify,
+        last_refusal: &LastRefusal,
     ) -> Stopped {
         let producer = self.producer.clone();
         let tally = self.tally;
@@ -118,6 +122,7 @@ impl Publisher<'_> {
                 return Stopped { result: Err(anyhow!("stopped, because access was denied")), by_signal: false };
             }
             result = self.send_all(&in_flight) => return Stopped { result, by_signal: false },
+            never = note_refusals(&producer, last_refusal) => match never {},
         }
 
         let result = if self.input.has_more().await {
@@ -195,6 +200,7 @@ struct Collector<'a> {
     is_abandoned: &'a Cell<bool>,
     /// Notified when the principal is denied, because further lines would fail too.
     denied: &'a Notify,
+    last_refusal: &'a LastRefusal,
 }
 
 impl Collector<'_> {
@@ -205,7 +211,7 @@ impl Collector<'_> {
         positions: &mut Positions,
     ) {
         while let Some((line, delivery, is_last)) = in_flight.recv().await {
-            let outcome = outage.outcome(line, delivery).await;
+            let outcome = outage.outcome(line, delivery, self.last_refusal).await;
             let mut tally = self.tally.borrow_mut();
             match outcome {
                 Ok(delivered) => {
@@ -223,7 +229,7 @@ impl Collector<'_> {
                     // A policy's traffic split may have sent the record to another topic, which does not count here.
                     let is_gone = matches!(error, DeliveryError::TopicGone { .. });
                     tally.is_topic_deleted |= is_gone && error.report().topic() == self.topic;
-                    tally.failed(line, failure(&error, self.is_abandoned.get()));
+                    tally.failed(line, failure(&error, self.is_abandoned.get(), self.last_refusal));
                     if error.error_code().is_some_and(ErrorCode::denies_access) {
                         self.denied.notify_one();
                     }
@@ -240,6 +246,13 @@ async fn report_periodically(tally: &RefCell<Tally>) -> Infallible {
     }
 }
 
+async fn note_refusals(producer: &Producer, last_refusal: &LastRefusal) -> Infallible {
+    loop {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        *last_refusal.borrow_mut() = producer.last_refusal();
+    }
+}
+
 /// Waits for a signal unless one has arrived, and then for a second one or the [`SHUTDOWN_TIMEOUT`].
 async fn shutdown_deadline(signals: &mut ShutdownSignals, was_signalled: bool) {
     if !was_signalled {
@@ -251,11 +264,12 @@ async fn shutdown_deadline(signals: &mut ShutdownSignals, was_signalled: bool) {
 }
 
 /// Describes an error without the client's advice to programmers.
-fn failure(error: &DeliveryError, is_abandoned: bool) -> Failure {
+fn failure(error: &DeliveryError, is_abandoned: bool, last_refusal: &LastRefusal) -> Failure {
     let cause = match error {
         DeliveryError::TopicGone { report, .. } => deleted(report.topic()),
         DeliveryError::Closed { .. } | DeliveryError::Unknown { .. } if is_abandoned => {
-            "interrupted by a signal".to_owned()
+            let refusal = last_refusal.borrow().as_ref().map(|refusal| format!("; {}", refusal_text(refusal)));
+            format!("interrupted by a signal{}", refusal.unwrap_or_default())
         }
         DeliveryError::Rejected { refusal, .. } | DeliveryError::Unknown { last: refusal, .. } => {
             availability::outage_text(refusal)

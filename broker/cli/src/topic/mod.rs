@@ -679,6 +679,16 @@ fn description_text(topic: &Description) -> String {
     }
 
     let mut text = format!("{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings));
+    let refusing_bytes = topic.settings.retention_bytes.filter(|_| !topic.settings.retention_groups.is_empty());
+    let is_full = |it: &&Partition| it.local_bytes.zip(refusing_bytes).is_some_and(|(bytes, limit)| bytes >= limit);
+    let full = Vec::from_iter(topic.partitions.iter().filter(is_full).map(|it| it.partition));
+    if !full.is_empty() {
+        text += &format!(
+            "\nfull partitions: {}; publishes get TOPIC_FULL until the oldest records are finished and have the \
+             minimum age (--retention-min-age)",
+            list(&full)
+        );
+    }
     let uploads = settings_line(&topic.storage);
     if !uploads.is_empty() {
         text += &format!("\n{uploads}");

@@ -190,6 +190,7 @@ async fn a_size_limit_refuses_publishes_until_records_are_finished() {
         let (stored, refusal) = world.fill().await;
         assert_eq!(refusal.error_code(), Some(ErrorCode::TopicFull), "{refusal}");
         assert!(refusal.message.contains("size limit of 20KiB"), "{refusal}");
+        assert!(refusal.message.contains("run the groups"), "{refusal}");
         assert!(stored >= 15, "{stored}");
         assert_eq!(world.log_start_after_a_pass().await, 0);
 
@@ -207,6 +208,19 @@ async fn a_size_limit_refuses_publishes_until_records_are_finished() {
         assert_eq!(world.fill().await.1.error_code(), Some(ErrorCode::TopicFull));
         world.node.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drained_partition_that_is_full_names_the_minimum_age() {
+    let world = World::start("{retention_groups: [g], retention_bytes: 20KiB}", check_often).await;
+    world.publish(1).await;
+    let (stored, _) = world.fill().await;
+    world.reset("g", stored + 1).await;
+
+    let (_, refusal) = world.fill().await;
+    assert!(refusal.message.contains("--retention-min-age"), "{refusal}");
+    assert!(!refusal.message.contains("run the groups"), "{refusal}");
+    world.node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

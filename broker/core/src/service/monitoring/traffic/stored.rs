@@ -99,7 +99,7 @@ pub(super) async fn add_partitions(node: &LocalNode, topic: &mut ops::StoredTopi
             for replica in set.replicas() {
                 let mut partition = ops::StoredPartition::default();
                 partition.partition = replica.partition().get();
-                partition.bytes = replica.size_bytes().await;
+                partition.bytes = crate::partition::size_limit::described_bytes(&replica).await;
                 topic.partitions.push(partition);
             }
         }
