@@ -475,3 +475,19 @@ async fn erased_records_leave_every_protocol_file_and_object() -> anyhow::Result
     assert!(logs.contains(&audited), "{logs}");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_offset_needs_a_partition_only_if_the_topic_has_several() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(1).await?;
+    let busbar = Busbar::new(cluster.servers());
+    busbar.text(&["topic", "create", "two", "--replicas", "1", "--partitions", "2"]).await?;
+    let refused = busbar.run(&["erase", "two", "--offset", "1", "--yes"]).await?;
+    assert_eq!(refused.code, Some(2), "{refused:?}");
+    assert!(refused.stderr.contains("--offset needs --partition"), "{refused:?}");
+
+    busbar.text(&["topic", "create", "one", "--replicas", "1"]).await?;
+    busbar.text(&["pub", "one", "kept", "erased", "last"]).await?;
+    busbar.text(&["erase", "one", "--offset", "1", "--yes"]).await?;
+    assert_eq!(busbar.text(&["sub", "one", "--until", "end"]).await?, "kept\nlast\n");
+    cluster.finish().await
+}

@@ -74,7 +74,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     } else {
         let receipts = args.server.connect().await?.admin().erasures(topic).await?;
         let erasures = Erasures { erasures: receipts.iter().map(ErasureSummary::from).collect() };
-        args.output.print(&erasures, |listed| text::list(&listed.erasures))?;
+        args.output.print(&erasures, |listed| text::list(&listed.erasures, topic.is_none()))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -85,6 +85,7 @@ async fn erase(args: &Args, name: &str) -> anyhow::Result<()> {
     let admin = args.server.connect().await?.admin();
     // The id ties the erasure to the topic of the preview.
     let topic = admin.find_topic_id(name).await?;
+    args.records.check_partition(&admin, name).await?;
 
     if args.dry_run || !args.confirm.has_agreed() {
         let preview = erasure::start(&admin, topic, records.clone().dry_run()).await?;
@@ -168,7 +169,7 @@ mod tests {
             ("t --list", true),
             ("t", false),
             ("--key a", false),
-            ("t --offset 1", false),
+            ("t --offset 1", true),
             ("t --partition 0", false),
             ("t --partition 0 --key a", false),
             ("t --partition 0 --offset 1 --keys-from f", false),

@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use busbar_client::Erase;
-use busbar_proto::text;
+use busbar_client::{Admin, Erase};
+use busbar_proto::{Reason, text};
 
 use crate::output::{self, UsageError, count};
 
@@ -30,12 +30,12 @@ pub(super) struct RecordArgs {
     /// The keys are written in base64
     #[arg(long)]
     base64: bool,
-    /// The partition of the offsets
+    /// The partition of the offsets; needed if the topic has several
     #[arg(long, value_name = "N", requires = "offset", conflicts_with_all = OF_KEYS)]
     partition: Option<u32>,
     /// Erase the records at these offsets, such as 812 or 5,20-29; may be repeated
     #[arg(long, value_name = "OFFSET,..", value_parser = parse_offsets, value_delimiter = ',')]
-    #[arg(requires = "partition", conflicts_with_all = OF_KEYS)]
+    #[arg(conflicts_with_all = OF_KEYS)]
     offset: Vec<Range<u64>>,
 }
 
@@ -48,7 +48,8 @@ pub(super) struct Named {
 
 impl RecordArgs {
     pub(super) fn read(&self) -> anyhow::Result<Named> {
-        if let Some(partition) = self.partition {
+        if !self.offset.is_empty() {
+            let partition = self.partition.unwrap_or(0);
             let records = Erase::ranges(self.offset.iter().map(|offsets| (partition, offsets.clone())));
             let shown: Vec<String> = self.offset.iter().map(offsets_text).collect();
             return Ok(Named { records, description: format!("offsets {} in partition {partition}", shown.join(",")) });
@@ -66,6 +67,20 @@ impl RecordArgs {
         keys.dedup();
         let description = format!("the records of {}", count(keys.len() as u64, "key"));
         Ok(Named { records: Erase::keys(keys), description })
+    }
+
+    /// Refuses offsets without a partition, unless the topic is known to have only one.
+    pub(super) async fn check_partition(&self, admin: &Admin, topic: &str) -> anyhow::Result<()> {
+        if self.offset.is_empty() || self.partition.is_some() {
+            return Ok(());
+        }
+        let cause = match admin.describe_topic(topic).await {
+            Ok(described) if described.partitions.len() == 1 => return Ok(()),
+            Ok(described) => format!("has {}", count(described.partitions.len() as u64, "partition")),
+            Err(error) if error.reason() == Some(Reason::UnknownTopic) => "is deleted, or named by its id".to_owned(),
+            Err(error) => return Err(error.into()),
+        };
+        Err(UsageError::new(format!("{topic} {cause}, so --offset needs --partition")).into())
     }
 
     /// Empty lines are left out. All other lines are keys as they are, because a key may have spaces.

@@ -13,7 +13,9 @@ use futures::FutureExt as _;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{Args, format::RecordParser, input::Input, outage::refusal_text, tally::PolicySummary, tombstone::Spreader};
+use super::{
+    Args, format::RecordParser, input::Input, outage::refusal_text, tally::PolicySummary, tombstone::Spreader,
+};
 use crate::{
     availability::outage_text,
     batching,

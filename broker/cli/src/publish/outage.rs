@@ -44,7 +44,12 @@ impl<'a> OutageWatch<'a> {
     }
 
     /// Waits for the outcome of a line's record.
-    pub(super) async fn outcome(&mut self, line: u64, delivery: Delivery, last_refusal: &LastRefusal) -> Result<Delivered, DeliveryError> {
+    pub(super) async fn outcome(
+        &mut self,
+        line: u64,
+        delivery: Delivery,
+        last_refusal: &LastRefusal,
+    ) -> Result<Delivered, DeliveryError> {
         // An outcome that is known already may be older than the outage, so it does not show that the outage has ended.
         if let Some(outcome) = delivery.outcome() {
             return outcome;

@@ -13,7 +13,10 @@ use busbar_proto::{ErrorCode, Offset, Refusal, Term};
 use parking_lot::Mutex;
 
 use super::{PartitionSet, Replica, log::PartitionLog};
-use crate::{config::{ByteSize, Millis}, env::{Clock, clock::Downtime}};
+use crate::{
+    config::{ByteSize, Millis},
+    env::{Clock, clock::Downtime},
+};
 
 /// An estimate also counts duplicates, and misses what an erasure has freed. So it is used only for this long.
 const ESTIMATE_LIFETIME: Duration = Duration::from_secs(5);
@@ -67,7 +70,13 @@ pub(super) async fn admit(set: &PartitionSet, slot: Slot, bytes: usize, clock: &
     Box::pin(admit_within(set, slot, bytes as u64, limit, clock)).await
 }
 
-async fn admit_within(set: &PartitionSet, slot: Slot, bytes: u64, limit: u64, clock: &dyn Clock) -> Option<Box<Refusal>> {
+async fn admit_within(
+    set: &PartitionSet,
+    slot: Slot,
+    bytes: u64,
+    limit: u64,
+    clock: &dyn Clock,
+) -> Option<Box<Refusal>> {
     let now = clock.now();
     let position = slot.map_or(Ok(0), |partition| set.partitions().binary_search(&partition)).ok()?;
     let log = set.log(position);

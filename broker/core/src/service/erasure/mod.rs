@@ -110,7 +110,12 @@ impl ErasureHandler {
             let erasure = catalog.erasures().get(id).filter(|erasure| !erasure.is_quiet)?;
             Some(receipt::Writer { node: &self.node, catalog, erasure, down: &down }.receipt())
         });
-        let message = || format!("there is no erasure {id}: `busbar erase --list` shows those that the cluster keeps");
+        let message = || {
+            format!(
+                "there is no receipt {id}: `busbar erase --list` shows those that the cluster keeps. The automatic \
+                 erasures of settled dead letters take ids too, and have no receipt"
+            )
+        };
         found.ok_or_else(|| ErrorCode::NotFound.refusal(message()))
     }
 
