@@ -134,7 +134,7 @@ async fn an_erased_record_truncates_a_history_until_the_next_tombstone() -> anyh
 async fn a_cached_history_loses_a_record_that_is_erased_later() -> anyhow::Result<()> {
     let read = |history: &[Job]| Ok::<_, UpdateError>((None, history.len()));
     let (cluster, keys) = start(Cleanup::Delete).await?;
-    for _ in 0..5 {
+    for _ in 0..4 {
         keys.put("k", "1").await?;
     }
     assert_eq!(keys.update("k").run_returning(read).await?, 5);

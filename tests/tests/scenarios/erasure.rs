@@ -420,9 +420,14 @@ async fn erased_records_leave_every_protocol_file_and_object() -> anyhow::Result
         places.push(cluster.node(id)?.data().parent().context("no directory")?.to_owned());
     }
     for place in &places {
-        eventually(LIMIT, "the search finds all secrets", || async {
+        let mut wanted = secrets.all();
+        // Aborted records are never uploaded.
+        if place == bucket.path() {
+            wanted.remove(secrets.aborted.as_str());
+        }
+        eventually(LIMIT, "the search finds the secrets", || async {
             let found = search(place, &secrets)?;
-            ensure!(found.len() == secrets.all().len(), "{} has only {found:?}", place.display());
+            ensure!(found.keys().eq(&wanted), "{} has {found:?} instead of {wanted:?}", place.display());
             Ok(())
         })
         .await?;

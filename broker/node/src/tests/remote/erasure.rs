@@ -262,8 +262,9 @@ async fn an_outage_and_a_manifest_that_was_set_aside_keep_an_erasure_open_and_ar
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_erasure_reaches_the_objects_of_a_topic_in_the_trash_and_of_one_that_has_opted_out() {
-    for is_in_trash in [true, false] {
-        let mut world = with_secrets(1, BACKED_UP, 2).await;
+    // A backup can end, but remote storage can't.
+    for (is_in_trash, backup) in [(true, Backup::Unstated), (false, Backup::On)] {
+        let mut world = with_secrets(1, RemoteConfig { backup, ..BACKED_UP }, 2).await;
         // The trash keeps a topic for half of this time.
         world.config.retention.erase_within_ms = Millis::new(86_400_000);
         world.config.remote.delete_delay_ms = Millis::new(100);
