@@ -177,7 +177,8 @@ impl Structs {
         let mut fields = Vec::new();
         let mut doc = Vec::new();
         let mut attribute = "";
-        for line in &definition.lines {
+        // That attribute of a struct affects only its input.
+        for line in definition.lines.iter().filter(|line| *line != "#[serde(deny_unknown_fields)]") {
             if let Some(text) = line.strip_prefix("///") {
                 doc.push(text.trim());
             } else if let Some(text) = line.strip_prefix("#[serde(") {
