@@ -157,13 +157,14 @@ async fn records_that_the_filter_drops_hold_no_offset_back_until_their_time() {
 #[tokio::test(start_paused = true)]
 async fn a_trim_into_a_range_counts_only_the_records_that_it_removes() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    let record = |number: u32| if (3..40).contains(&number) { Record::new("now") } else { delayed(number, HOUR) };
+    let delay = 60 * SECOND;
+    let record = |number: u32| if (3..40).contains(&number) { Record::new("now") } else { delayed(number, delay) };
     publish(&client, (0..60).map(record)).await;
     let mut consumer = joined(member(&client).window_records(WINDOW)).await;
     assert_eq!(work_for(&mut consumer, 10 * SECOND).await.len(), 37);
 
     cluster.edit(0, |partition| partition.log.start = 30);
-    assert_eq!(work_for(&mut consumer, HOUR).await, names(40..60));
+    assert_eq!(work_for(&mut consumer, delay).await, names(40..60));
     assert_eq!(consumer.stats().skipped, 3);
 }
 

@@ -536,6 +536,10 @@ async fn an_empty_list_is_refused_or_stands_for_nothing() {
         }
 
         match apply(&node, &file.to_string(), "dry").await {
+            Ok(response) if path.starts_with("/topics/") => {
+                let without = apply(&node, r#"{"topics": {"a": {}}}"#, "dry").await.unwrap();
+                assert_eq!(response.changes, without.changes, "{path}");
+            }
             Ok(response) => {
                 let mut effects =
                     response.changes.iter().filter(|it| it.subject != "policy p" || !it.differences.is_empty());
