@@ -258,7 +258,8 @@ impl RestoreHandler {
         }
         let mut topics = topics::plan(node, &source, &target, request, &mut report).await?;
         let erasures = source.catalog.erasures().clone();
-        let mut starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
+        let undeletes = source.trashed.iter().map(|it| undelete::command(node, &it.root, it.name.as_str()));
+        let mut starts: Vec<Command> = undeletes.chain(topics.iter().filter_map(PlannedTopic::start)).collect();
         starts.extend(erasures::commands(&erasures, &topics));
         let copies: Vec<_> = topics.iter().map(|topic| (topic.report.name.as_str(), topic.local_bytes)).collect();
         node.catalog.storage_quotas.check_copies(&target, &copies)?;
@@ -278,13 +279,17 @@ impl RestoreHandler {
         let trial = Trial { catalog: target, report };
         let (settings, mut report) = self.rehearse(context, trial, starts, settings_source).await?;
 
+        // These come first, or a running group could give their names to new topics.
+        for companion in &source.trashed {
+            self.undelete(&companion.root, companion.name.as_str(), &mut report).await?;
+        }
         self.submit(&mut topics, &relations, &erasures, settings, finish_settings)
             .await
             .map_err(|refusal| with_context(refusal, "the restore is incomplete, and continues if it is run again"))?;
 
         self.authorizer.catch_up().await?;
         node.catalog.read(|catalog| comparison::confirm_pins(catalog, &topics, &mut report));
-        report.topics = topics.into_iter().map(|topic| topic.report).collect();
+        report.topics.extend(topics.into_iter().map(|topic| topic.report));
         self.finish_report(&mut report);
         Ok(report)
     }

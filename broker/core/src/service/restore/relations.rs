@@ -55,10 +55,10 @@ pub(super) fn companions_of<'a>(
     found
 }
 
-/// The name of a topic that exists or can be restored.
+/// The name of a topic that exists or can come back.
 fn name_of(catalog: &Catalog, id: TopicId) -> Option<&TopicName> {
     let deleted = || Some(&catalog.deleted_topics().restorable().get(&id)?.description.name);
-    catalog.topics().by_id(id).map(|topic| &topic.name).or_else(deleted)
+    catalog.topics().stored_by_id(id).map(|topic| &topic.name).or_else(deleted)
 }
 
 /// The replay topics by origin, also those that were deleted, unless with their group.

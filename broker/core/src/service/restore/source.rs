@@ -1,7 +1,7 @@
 //! Finds the source of a restore, and the topics that a request means.
 //!
 //! The source is a cluster's directory in the bucket, with a backup of that cluster's catalog. A topic comes with its
-//! companions.
+//! companions, also those of a deleted topic that are still in this cluster's trash.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,15 +10,17 @@ use std::{
 };
 
 use busbar_machine::catalog::{
-    Catalog, Companions, Link, Origin, RestorableTopic, Role, Tie, TopicDescription, TopicKind,
+    Catalog, Companions, Link, Origin, RestorableTopic, Role, Tie, TopicDescription, TopicKind, Trashed,
 };
-use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, TopicName, limits::TOPIC_NAME_BYTES_MAX, ops};
+use busbar_proto::{
+    ErrorCode, Reason, Refusal, TopicId, TopicName, derived::name_before_suffix, limits::TOPIC_NAME_BYTES_MAX, ops,
+};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Report, incomplete, relations};
 use crate::{
     cluster::LocalNode,
-    controller::remote::deleted_topics::{is_restorable, restorable_time},
+    controller::remote::deleted_topics::{has_expired, is_restorable, restorable_time},
     env::BucketError,
     remote::{BackupName, ClusterChoice, DIVERGED, Dir, SourceCluster, refusal},
 };
@@ -34,6 +36,14 @@ pub(super) struct Source {
     pub(super) catalog: Catalog,
     /// The topics that are asked for.
     pub(super) topics: Vec<SourceTopic>,
+    /// Their companions that come back from the trash instead of the bucket.
+    pub(super) trashed: Vec<TrashedCompanion>,
+}
+
+pub(super) struct TrashedCompanion {
+    pub(super) root: Trashed,
+    /// The name that the undelete gives.
+    pub(super) name: TopicName,
 }
 
 pub(super) struct SourceTopic {
@@ -61,13 +71,13 @@ impl Source {
             incomplete(report, format!("{damage}; an older backup is used"));
         }
 
-        let topics = if request.deleted {
-            deleted_topics(node, &catalog, request, deleter, report)?
+        let (topics, trashed) = if request.deleted {
+            deleted_topics(node, &catalog, target, request, deleter, report)?
         } else {
             request.topics.iter().try_for_each(|name| cluster.require_topic(name))?;
-            existing_topics(&catalog, &request.topics)
+            (existing_topics(&catalog, &request.topics), Vec::new())
         };
-        let source = Self { dir: cluster.dir, catalog, topics };
+        let source = Self { dir: cluster.dir, catalog, topics, trashed };
 
         // An undeletion in the same cluster finds the local companions still in place.
         if source.catalog.incarnation() != target.incarnation() {
@@ -189,10 +199,11 @@ fn existing_topics(catalog: &Catalog, names: &[String]) -> Vec<SourceTopic> {
 fn deleted_topics(
     node: &LocalNode,
     catalog: &Catalog,
+    target: &Catalog,
     request: &ops::RestoreRequest,
     deleter: Option<&str>,
     report: &mut Report,
-) -> Result<Vec<SourceTopic>, Refusal> {
+) -> Result<(Vec<SourceTopic>, Vec<TrashedCompanion>), Refusal> {
     let names = &request.topics;
     if names.is_empty() {
         return Err(Refusal::new(Reason::InvalidArgument, "name the deleted topics that are to be restored"));
@@ -219,6 +230,7 @@ fn deleted_topics(
     let name_of = |id: &TopicId| new_name.clone().unwrap_or_else(|| restorable[id].description.name.clone());
     // A topic that the request names replaces a companion of the same name.
     by_name.retain(|name, id| !named.contains(id) && named.iter().all(|id| name_of(id) != *name));
+    let trashed = take_trashed(catalog, target, &mut by_name, report);
 
     let mut topics = Vec::new();
     for (name, id) in named.iter().map(|id| (name_of(id), *id)).chain(by_name) {
@@ -232,7 +244,43 @@ fn deleted_topics(
         let description = TopicDescription { name, ..description.clone() };
         topics.push(SourceTopic { id, description, is_named: named.contains(&id) });
     }
-    Ok(topics)
+    Ok((topics, trashed))
+}
+
+/// Removes from `companions` those that are in this cluster's trash, and returns those of them that can come back.
+fn take_trashed(
+    catalog: &Catalog,
+    target: &Catalog,
+    companions: &mut BTreeMap<TopicName, TopicId>,
+    report: &mut Report,
+) -> Vec<TrashedCompanion> {
+    let mut trashed = Vec::new();
+    if catalog.incarnation() != target.incarnation() {
+        return trashed;
+    }
+
+    let mut returning = BTreeSet::<TopicName>::new();
+    // A name sorts before those that are derived from it, so a journal is known to return with its dead letters.
+    for (name, id) in std::mem::take(companions) {
+        if returning.contains(&name) {
+            continue;
+        }
+        let Some(root) = catalog.topics().trash().get(&id) else {
+            companions.insert(name, id);
+            continue;
+        };
+        match target.check_undelete(id, root.version, name.as_str()) {
+            Ok(changes) => {
+                returning.extend(changes.into_iter().map(|change| change.to));
+                trashed.push(TrashedCompanion { root: root.clone(), name });
+            }
+            Err(refused) => {
+                let cause = if root.is_root() { refused.message.as_str() } else { "it was deleted with another topic" };
+                incomplete(report, format!("topic {} is left in the trash: {cause}", root.topic.name));
+            }
+        }
+    }
+    trashed
 }
 
 /// The name of a companion whose topic `old` comes back as `new`. Only a name that is derived from `old` changes.
@@ -274,6 +322,52 @@ pub(super) fn new_name(request: &ops::RestoreRequest) -> Result<Option<TopicName
     request.new_name.parse::<TopicName>().map(Some).map_err(invalid)
 }
 
+/// A deleted topic that can come back, from the bucket or from the trash.
+struct Deleted<'a> {
+    id: TopicId,
+    name: &'a str,
+    /// The catalog's version at the deletion, which orders the deletions.
+    version: u64,
+    deleted_ms: i64,
+    /// The topic that this one is known to have belonged to.
+    belonged_to: Option<TopicId>,
+}
+
+/// The topics that are [`available`], and those in this cluster's trash, which need no backup.
+fn all_deleted<'a>(node: &LocalNode, catalog: &'a Catalog, deleter: Option<&str>) -> Vec<Deleted<'a>> {
+    let mut all = Vec::new();
+    for (id, topic) in available(node, catalog, deleter) {
+        all.push(Deleted {
+            id,
+            name: topic.description.name.as_str(),
+            version: catalog.deleted_topics().version_of(id).unwrap_or_default(),
+            deleted_ms: topic.deleted_ms.unwrap_or_else(|| node.clock.unix_ms()),
+            belonged_to: topic.left_over_from.filter(|from| *from != id),
+        });
+    }
+    if node.catalog.read(|own| own.incarnation() != catalog.incarnation()) {
+        return all;
+    }
+
+    let topics = catalog.topics();
+    for Trashed { topic, version, deleted_ms, deleted_by, .. } in topics.trash().values() {
+        if deleter.is_some_and(|deleter| deleter != deleted_by.as_str()) || has_expired(node, *deleted_ms) {
+            continue;
+        }
+        let owner = topics.ownership().link_of_name(topic.id).and_then(|link| link.owner);
+        // The owner of a journal may be a leftover itself.
+        let owner = owner.map(|owner| topics.by_id(owner).and_then(|it| it.left_over_from).unwrap_or(owner));
+        all.push(Deleted {
+            id: topic.id,
+            name: topic.name.as_str(),
+            version: *version,
+            deleted_ms: *deleted_ms,
+            belonged_to: topic.left_over_from.filter(|from| *from != topic.id).or(owner),
+        });
+    }
+    all
+}
+
 /// The deleted companions of a deleted topic. Of several with one name, the one that was deleted closest to `origin`
 /// counts.
 fn deleted_companions(
@@ -283,58 +377,63 @@ fn deleted_companions(
     origin: TopicId,
 ) -> BTreeMap<String, TopicId> {
     let deleted = catalog.deleted_topics();
-    let version_of = |id| deleted.version_of(id).unwrap_or_default();
-    // The catalog's version at a deletion serves as its time.
-    let distance = |id| version_of(id).abs_diff(version_of(origin));
+    let version = deleted.version_of(origin).unwrap_or_default();
+    let all = all_deleted(node, catalog, deleter);
 
-    let mut closest: BTreeMap<&str, TopicId> = BTreeMap::new();
+    let mut closest: BTreeMap<&str, &Deleted<'_>> = BTreeMap::new();
     let time_of = |topic: &RestorableTopic| topic.deleted_ms.unwrap_or_else(|| node.clock.unix_ms());
     let oldest_ms = time_of(&deleted.restorable()[&origin]).saturating_sub(SAME_DELETION_MS);
-    for (id, topic) in available(node, catalog, deleter) {
-        let name = topic.description.name.as_str();
+    for topic in &all {
+        let name = topic.name;
         // A companion that was deleted before `origin` was not there at that moment, if that was long before or its
         // name is in use again.
-        let was_gone = time_of(topic) < oldest_ms || catalog.topics().by_name(name).is_some();
+        let was_gone = topic.deleted_ms < oldest_ms || catalog.topics().by_name(name).is_some();
         // A copy deletes its journal when it is done.
         let is_copy_journal = |link: &Link| link.role == Role::Journal && link.tie != Tie::Derived;
-        let was_done = catalog.topics().ownership().links_of(id).iter().any(is_copy_journal);
-        if version_of(id) < version_of(origin) && (was_gone || was_done) {
+        let was_done = catalog.topics().ownership().links_of(topic.id).iter().any(is_copy_journal);
+        if topic.version < version && (was_gone || was_done) {
             continue;
         }
-        if is_of_namesake(catalog, origin, id, topic) {
+        if is_of_namesake(catalog, origin, topic, &all) {
             continue;
         }
-        if closest.get(name).is_none_or(|other| distance(id) <= distance(*other)) {
-            closest.insert(name, id);
+        if closest.get(name).is_none_or(|other| topic.version.abs_diff(version) <= other.version.abs_diff(version)) {
+            closest.insert(name, topic);
         }
     }
 
     // A dead-letter topic may still exist although its journal is deleted. So the search passes through existing
     // topics, which are then dropped from the result.
-    let find = |name: &str| closest.get(name).copied().or_else(|| Some(catalog.topics().by_name(name)?.id));
+    let find = |name: &str| closest.get(name).map(|it| it.id).or_else(|| Some(catalog.topics().by_name(name)?.id));
     let name = deleted.restorable()[&origin].description.name.as_str();
     let mut companions = relations::companions_of(catalog, [(origin, name)], find);
-    companions.retain(|_, id| deleted.restorable().contains_key(id));
+    companions.retain(|name, _| closest.contains_key(name.as_str()));
     companions
 }
 
-/// Whether the deleted `topic` with this `id` is derived from the name of `origin`, but was another topic's.
-fn is_of_namesake(catalog: &Catalog, origin: TopicId, id: TopicId, topic: &RestorableTopic) -> bool {
+/// Whether the deleted `topic` is derived from the name of `origin`, but was another topic's.
+fn is_of_namesake(catalog: &Catalog, origin: TopicId, topic: &Deleted<'_>, all: &[Deleted<'_>]) -> bool {
     let deleted = catalog.deleted_topics();
     let own = &deleted.restorable()[&origin];
-    let derivation = successors(Some(topic.description.name.as_str()), |&name| Companions::default_owner(name));
+    let derivation = successors(Some(topic.name), |&name| Companions::default_owner(name));
     // A deletion below feature level 14 has no deleter, and has marked no leftovers.
     if own.deleted_by.is_none() || derivation.last() != Some(own.description.name.as_str()) {
         return false;
     }
-    if let Some(from) = topic.left_over_from.filter(|from| *from != id) {
+    if let Some(from) = topic.belonged_to {
+        // A journal that was deleted with its dead letters belongs where those do.
+        let owner_name = name_before_suffix(topic.name).filter(|name| *name != own.description.name.as_str());
+        if let Some(letters) = all.iter().find(|it| it.id == from && Some(it.name) == owner_name) {
+            return is_of_namesake(catalog, origin, letters, all);
+        }
         return from != origin && catalog.ancestors(from).all(|ancestor| ancestor.id != origin);
     }
 
     // The deletion of `origin` has marked all that was there, so a later topic without a mark is younger.
     let is_later = |other: TopicId| deleted.version_of(other) > deleted.version_of(origin);
-    let mut all = deleted.restorable().iter();
-    is_later(id) && all.any(|(other, it)| is_later(*other) && it.description.name == own.description.name)
+    let mut others = deleted.restorable().iter();
+    Some(topic.version) > deleted.version_of(origin)
+        && others.any(|(other, it)| is_later(*other) && it.description.name == own.description.name)
 }
 
 /// The deleted topics that can still be restored. This cluster's own expire after a time. Another cluster's are

@@ -94,19 +94,12 @@ impl RestoreHandler {
         Ok(report)
     }
 
-    async fn undelete(&self, root: &Trashed, name: &str, report: &mut Report) -> Result<(), Refusal> {
+    pub(super) async fn undelete(&self, root: &Trashed, name: &str, report: &mut Report) -> Result<(), Refusal> {
         let node = &self.node;
         let id = root.topic.id;
         let changes = node.catalog.read(|catalog| catalog.check_undelete(id, root.version, name))?;
         self.check_quota(&changes).await?;
-        let command = TrashCommand::Undelete {
-            id,
-            version: root.version,
-            name: name.to_owned(),
-            unreachable: node.unreachable_nodes(),
-            node_replicas_max: node.config.limits.replicas_max,
-        };
-        node.catalog.submit(Command::Trash(command)).await.map(drop)?;
+        node.catalog.submit(command(node, root, name)).await.map(drop)?;
         node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await;
 
         for NameChange { id, to, .. } in &changes {
@@ -150,6 +143,17 @@ impl RestoreHandler {
             node.catalog.storage_quotas.check_copies(catalog, &copies)
         })
     }
+}
+
+/// The command that takes `root` out of the trash as `name`.
+pub(super) fn command(node: &LocalNode, root: &Trashed, name: &str) -> Command {
+    Command::Trash(TrashCommand::Undelete {
+        id: root.topic.id,
+        version: root.version,
+        name: name.to_owned(),
+        unreachable: node.unreachable_nodes(),
+        node_replicas_max: node.config.limits.replicas_max,
+    })
 }
 
 /// The topics in the trash that `names` mean, and the names that are left for the bucket.

@@ -147,6 +147,16 @@ impl Catalog {
         self.topics.set_origin_opted_out(name.as_str(), opts_out);
     }
 
+    /// Unmarks a leftover that was in the trash while its origin came back. The mark would keep its readers out.
+    pub(super) fn keep_if_origin_is_back(&mut self, id: TopicId) {
+        let Some(topic) = self.topics.by_id(id) else { return };
+        let Some(from) = topic.left_over_from.filter(|from| *from != id) else { return };
+        let Some(origin) = self.topics.by_name(root_of(topic.name.as_str())) else { return };
+        if origin.id == from || self.restores.origin(origin.id).is_some_and(|source| source.topic == from) {
+            self.topics.keep_leftover(id);
+        }
+    }
+
     /// Sets the leftovers aside before a topic of this name is stored. A topic that is restored from the topic `source`
     /// keeps them, unless they are known to be another topic's, and gets its own back.
     pub(in crate::catalog) fn set_leftovers_aside(&mut self, name: &TopicName, source: Option<TopicId>) {

@@ -349,6 +349,9 @@ impl Catalog {
             self.topics.mark_if_orphaned(id);
         }
         self.follow_names(&changes);
+        for change in &changes {
+            self.keep_if_origin_is_back(change.id);
+        }
         // An owner hands its changes down only to the topics that exist.
         if self.topics.owners_of(id).next().is_some() {
             self.inherit_all(id, spare);

@@ -7,7 +7,10 @@ use busbar_machine::{
     catalog::{BucketCommand, Catalog, Cleanup, Command, Deletion, FeatureLevel, TopicConfig, TrashCommand},
     transaction::Outcome,
 };
-use busbar_proto::{NodeId, Reason, TopicId, ops::restored_topic::Status};
+use busbar_proto::{
+    NodeId, Reason, TopicId,
+    ops::{self, restored_topic::Status},
+};
 
 use super::{
     FIRST, Site,
@@ -192,6 +195,103 @@ async fn after_a_purge_the_bucket_has_the_last_deletion_and_the_dead_letters_ret
     assert_eq!(site.records("orders").await, records);
     assert_eq!(site.topic("orders.dlq").id, letters_id);
     assert_eq!(site.offsets(), ["reader orders 3 -1 note"]);
+    site.node.shutdown().await;
+}
+
+const FAMILY: [&str; 3] = ["orders", "orders.dlq", "orders.dlq.replays"];
+
+async fn fill_with_backups(site: &Site, names: &[&str]) {
+    for name in names {
+        site.create(name, 1, remote(Cleanup::Delete)).await;
+        site.publish(name, 2).await;
+    }
+}
+
+async fn undelete_as(site: &Site, topic: &str, name: &str) -> ops::StartRestoreResponse {
+    let restore = restore_with(site, |request| {
+        request.deleted = true;
+        request.topics = vec![topic.to_owned()];
+        request.new_name = name.to_owned();
+    });
+    restore.await.unwrap()
+}
+
+/// Leaves `orders` only in the bucket and its dead letters in the trash, as two deletions during an upgrade do.
+async fn delete_around_an_upgrade() -> Site {
+    let site = Site::start_at_level_14(&Arc::default(), FIRST).await;
+    fill_with_backups(&site, &FAMILY).await;
+    delete(&site, "orders").await;
+    let site = site.restart(|config| config.cluster.feature_level_max = None).await;
+    delete(&site, "orders.dlq").await;
+    site
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undelete_from_the_bucket_takes_the_dead_letters_from_the_trash() {
+    for name in ["orders", "old"] {
+        let site = delete_around_an_upgrade().await;
+        let letters_id = site.catalog().topics().deletions()[0].topic.id;
+
+        let report = undelete_as(&site, "orders", name).await;
+        assert!(report.is_complete, "{report:?}");
+        let statuses: Vec<_> = report.topics.iter().map(ops::RestoredTopic::status).collect();
+        assert_eq!(statuses, [Status::Started, Status::Undeleted, Status::Undeleted]);
+        assert_eq!(names(&site.catalog()), FAMILY.map(|it| it.replace("orders", name)));
+        let letters = format!("{name}.dlq");
+        assert_eq!(site.topic(&letters).id, letters_id);
+        assert_eq!(site.records(&letters).await[0].1.len(), 2);
+        assert!(site.catalog().topics().closed_leftovers().is_empty());
+        site.node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_that_were_deleted_first_return_with_their_journal() {
+    for is_purged in [false, true] {
+        let site = Site::start(&Arc::default(), Some(FIRST), 1).await;
+        fill_with_backups(&site, &FAMILY).await;
+        if is_purged {
+            purge(&site, "orders.dlq").await;
+        } else {
+            delete(&site, "orders.dlq").await;
+        }
+        purge(&site, "orders").await;
+
+        let report = undelete(&site, "orders").await.unwrap();
+        assert!(report.is_complete, "{report:?}");
+        assert_eq!(names(&site.catalog()), FAMILY);
+        site.node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_that_stay_in_the_trash_are_reported_and_can_follow() {
+    let site = delete_around_an_upgrade().await;
+    site.create("orders.dlq", 1, opted_out()).await;
+    let report = undelete(&site, "orders").await.unwrap();
+    assert!(!report.is_complete, "{report:?}");
+    assert!(report.warnings[0].starts_with("topic orders.dlq is left in the trash"), "{report:?}");
+
+    site.submit(Command::DeleteTopic { name: "orders.dlq".to_owned(), id: None }).await.unwrap();
+    let letters_id = site.catalog().topics().deletions()[0].topic.id;
+    undelete(&site, &letters_id.to_string()).await.unwrap();
+    assert_eq!(names(&site.catalog()), FAMILY);
+    assert!(site.catalog().topics().closed_leftovers().is_empty());
+    site.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undelete_from_the_bucket_leaves_a_later_owners_dead_letters_in_the_trash() {
+    let site = Site::start(&Arc::default(), Some(FIRST), 1).await;
+    fill_with_backups(&site, &["orders"]).await;
+    purge(&site, "orders").await;
+    fill_with_backups(&site, &FAMILY).await;
+    delete(&site, "orders.dlq").await;
+
+    let report = undelete_as(&site, "orders", "old").await;
+    assert!(report.is_complete, "{report:?}");
+    assert_eq!(names(&site.catalog()), ["old", "orders"]);
+    assert_eq!(deletions(&site.catalog()), ["orders.dlq"]);
     site.node.shutdown().await;
 }
 
