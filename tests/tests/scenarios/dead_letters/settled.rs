@@ -31,7 +31,7 @@ async fn wait_for_letters(client: &Client, topic: &str, want: &[&str]) -> anyhow
 async fn give_up(busbar: &Busbar, topic: &str, values: &str, flags: &str) -> anyhow::Result<()> {
     run(busbar, &format!("topic create {topic} --replicas 1")).await?;
     run(busbar, &format!("pub {topic} {values}")).await?;
-    run(busbar, &format!("sub {topic} --group g --until end --reject-exit-code 1 --exec false{flags}")).await.map(drop)
+    run(busbar, &format!("sub {topic} --group g {flags} --reject-exit-code 1 --exec false")).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,7 +40,7 @@ async fn only_settled_copies_leave_with_their_originals() -> anyhow::Result<()> 
     let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
     let busbar = Busbar::new(cluster.servers());
-    give_up(&busbar, "t", "pending discarded finished republished unfinished stored", "").await?;
+    give_up(&busbar, "t", "pending discarded finished republished unfinished stored", "--until end").await?;
 
     for line in [
         "dlq discard t.dlq --partition 0 --offset 1",
@@ -74,7 +74,7 @@ async fn a_dead_letter_stays_if_a_trim_of_its_journal_has_made_it_pending_again(
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;
     let busbar = Busbar::new(cluster.servers());
-    give_up(&busbar, "t", "first revived last", "").await?;
+    give_up(&busbar, "t", "first revived last", "--until end").await?;
 
     // An erased letter shows that the broker has read the journal up to its entry.
     run(&busbar, "dlq discard t.dlq --partition 0 --offset 1").await?;
@@ -97,7 +97,7 @@ async fn each_dead_letter_follows_its_own_origin_unless_a_retention_is_stated() 
     run(&busbar, "topic create failed --replicas 1").await?;
 
     for (topic, retention) in [("limited", "7d"), ("forever", "0")] {
-        give_up(&busbar, topic, topic, "").await?;
+        give_up(&busbar, topic, topic, "--until end").await?;
         run(&busbar, &format!("topic set {topic}.dlq --retention {retention}")).await?;
         run(&busbar, &format!("dlq discard {topic}.dlq --partition 0 --offset 0")).await?;
         run(&busbar, &format!("topic trim {topic} --partition 0 --before 1")).await?;
@@ -106,12 +106,12 @@ async fn each_dead_letter_follows_its_own_origin_unless_a_retention_is_stated() 
     let file = b"topics: {filed.dlq: {replicas: 1, retention: forever}}";
     busbar.run_with_input(&["apply", "-f", "-"], file).await?.success()?;
     for topic in ["created", "filed"] {
-        give_up(&busbar, topic, topic, "").await?;
+        give_up(&busbar, topic, topic, "--until end").await?;
         run(&busbar, &format!("dlq discard {topic}.dlq --partition 0 --offset 0")).await?;
         run(&busbar, &format!("topic trim {topic} --partition 0 --before 1")).await?;
     }
     for (offset, topic) in ["kept", "trimmed"].into_iter().enumerate() {
-        give_up(&busbar, topic, topic, " --dead-letter failed").await?;
+        give_up(&busbar, topic, topic, "--until end --dead-letter failed").await?;
         run(&busbar, &format!("dlq discard failed --partition 0 --offset {offset}")).await?;
     }
     run(&busbar, "topic trim trimmed --partition 0 --before 1").await?;
@@ -129,12 +129,12 @@ async fn a_replay_that_a_queue_has_finished_leaves_with_its_original() -> anyhow
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;
     let busbar = Busbar::new(cluster.servers());
-    give_up(&busbar, "t", "finished republished unfinished", " --queue").await?;
+    give_up(&busbar, "t", "finished republished unfinished", "--queue --idle 2s").await?;
 
     for line in [
         "dlq replay t.dlq --offset 0",
         "dlq replay t.dlq --offset 1 --republish",
-        "sub t --group g --queue --until end",
+        "sub t --group g --queue --count 2",
         "dlq replay t.dlq --offset 2",
         "topic trim t --partition 0 --before 3",
     ] {
