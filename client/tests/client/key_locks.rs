@@ -239,7 +239,8 @@ async fn deleting_the_shadow_too_frees_a_lock_at_once() -> anyhow::Result<()> {
     let client = broker.client().await;
     client.ensure_topic("locks", TopicOptions { partitions: 1, ..TopicOptions::store() }).await?;
     let keys = client.keys("locks");
-    let _first = keys.lock("l").lease(HOUR).acquire().await?;
+    let first = keys.lock("l").lease(HOUR).acquire().await?;
+    assert_eq!(first.token(), 0, "the shadow has taken the claim's offset");
     keys.delete("l").await?;
     keys.delete("busbar-lock-shadow/0/l").await?;
 

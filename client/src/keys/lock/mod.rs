@@ -281,7 +281,9 @@ impl LockBuilder {
         };
         let shadow = Lease { duration: self.lease, token: None }.to_record(shadow_key, "");
         let claim = Lease::CLAIM.to_record(self.name.clone(), "");
-        let token = self.keys.publish_if([shadow, claim], conditions).await?;
+        // The claim comes first, so that its token is the same as without a shadow.
+        let stored_shadow = self.keys.publish_if([claim, shadow], conditions).await?;
+        let token = shadow::claim_of(stored_shadow);
 
         let cluster = &self.keys.topics.cluster;
         let (report, status) = watch::channel(Status::Claimed);

@@ -24,7 +24,12 @@ pub(super) async fn key_of(keys: &Keys, name: &[u8]) -> Result<Bytes, KeyError> 
     }
 }
 
-/// The version of the shadow that precedes `claim` in its batch.
+/// The version of the shadow that follows `claim` in its batch.
 pub(super) fn version_of(claim: Version) -> Version {
-    Version::new(claim.offset().saturating_sub(1), claim.incarnation())
+    Version::new(claim.offset().saturating_add(1), claim.incarnation())
+}
+
+/// The version of the claim that precedes `shadow` in its batch.
+pub(super) fn claim_of(shadow: Version) -> Version {
+    Version::new(shadow.offset().saturating_sub(1), shadow.incarnation())
 }
