@@ -14,6 +14,7 @@ use std::{
 
 use busbar_delivery::{delayed_ranges::DueKey, times::Times};
 use busbar_machine::partition::records::{OpenBatch, OpenError, RawRecord, is_thinned};
+use busbar_planted::bound;
 use busbar_proto::{
     Offset, Reason, Refusal,
     batch::{self, BatchHeader},
@@ -35,7 +36,7 @@ use crate::{
     env::clock::deadline_after,
     partition::{
         Replica,
-        due_index::{DueQuery, DueRange},
+        due_index::{DueQuery, DueRange, DueRow},
         reader::Isolation,
     },
 };
@@ -48,6 +49,8 @@ const CACHE_TIME: Duration = Duration::from_secs(10);
 const READ_BYTES_MAX: usize = 256 << 10;
 /// The bytes of the records in a page. They should fit into the cache until they are leased.
 const PAGE_BYTES_MAX: usize = CACHE_BYTES_MAX / 4;
+/// Fewer due records are not worth the read of their whole batch.
+const CONSECUTIVE_ROWS_MIN: usize = 64;
 const READ_BYTES_PER_RECORD: usize = 1 << 10;
 /// The most reads with which the search for a timestamp passes markers, aborted records and compacted batches.
 const TIMESTAMP_READS_MAX: usize = 16;
@@ -274,15 +277,15 @@ impl Batches {
         let erasure_version = self.erasure_version();
         let found = index.due(asked).await?;
 
-        let singles = if found.rows.is_empty() { Vec::new() } else { index.read(&found.rows, PAGE_BYTES_MAX).await? };
-        let mut records = Vec::with_capacity(singles.len());
-        for (row, single) in found.rows.iter().zip(singles) {
-            let key = DueKey { due_ms: row.due_ms, offset: row.record.offset };
-            let record = match single {
-                Some(single) => Some(self.open_due_record(key.offset, single.batch, erasure_version).await?),
-                None => None,
-            };
-            records.push((key, record));
+        let mut records = self.scan_consecutive(&found.rows).await;
+        if records.is_empty() && !found.rows.is_empty() {
+            for (row, single) in found.rows.iter().zip(index.read(&found.rows, PAGE_BYTES_MAX).await?) {
+                let record = match single {
+                    Some(single) => Some(self.open_due_record(row.record.offset, single.batch, erasure_version).await?),
+                    None => None,
+                };
+                records.push((due_key(row), record));
+            }
         }
         if self.replica.bounds().0 != *log_start {
             return Ok(None);
@@ -295,6 +298,34 @@ impl Batches {
         let waiting = found.remaining.iter().map(|it| it.count.filter(|_| is_count_final)).sum();
         let is_whole = records.len() == found.rows.len();
         Ok(Some(Page { summary: query.summary(found.covered_end, next, &remaining), records, is_whole, waiting }))
+    }
+
+    /// The first records of a page whose offsets are consecutive, as in a backlog with one delay. A scan of their batches
+    /// costs far less than a batch for each record. It stops at a record that it can't read, because only a read at the
+    /// record's place tells whether that is gone. Cancel safe.
+    async fn scan_consecutive(&self, rows: &[DueRow]) -> Vec<(DueKey, Option<Record>)> {
+        let mut records = Vec::new();
+        let is_consecutive = rows.array_windows().all(|[row, next]| row.record.offset.advance(1) == next.record.offset);
+        if !is_consecutive || rows.len() < bound(CONSECUTIVE_ROWS_MIN, 2) {
+            return records;
+        }
+
+        let mut bytes = 0;
+        while let Some(first) = rows.get(records.len()).filter(|_| bytes < PAGE_BYTES_MAX) {
+            let rest = &rows[records.len()..];
+            let Ok(chunk) = self.scan(first.record.offset, rest.len(), Isolation::Committed).await else { break };
+            if chunk.records.is_empty() {
+                break;
+            }
+            for (row, found) in rest.iter().zip(chunk.records) {
+                if found.offset != row.record.offset || found.record.undecodable.is_some() {
+                    return records;
+                }
+                bytes += found.record.bytes as usize;
+                records.push((due_key(row), Some(found.record)));
+            }
+        }
+        records
     }
 
     /// Reads a batch that has only the record at `offset`, and keeps it for that record's lease.
@@ -407,6 +438,10 @@ impl Batches {
         }
         Ok(())
     }
+}
+
+fn due_key(row: &DueRow) -> DueKey {
+    DueKey { due_ms: row.due_ms, offset: row.record.offset }
 }
 
 /// Removes the offsets below `end` from the front of `offsets`, and returns them.
