@@ -43,7 +43,7 @@ pub(super) async fn start_with_topic(disk: &TestDisk, config: TopicConfig) -> No
 }
 
 /// A batch with a value for each key.
-fn values<'a>(records: impl IntoIterator<Item = (&'a str, &'a [(&'a str, &'a str)])>) -> Bytes {
+pub(super) fn values<'a>(records: impl IntoIterator<Item = (&'a str, &'a [(&'a str, &'a str)])>) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     for (key, headers) in records {
         builder.push(1_000, Some(key.as_bytes()), Some(&b"value"[..]), headers).unwrap();
@@ -58,7 +58,7 @@ async fn retried<T>(call: impl AsyncFn() -> Result<T, Refusal>) -> Result<T, Ref
     eventually("the call has a result", attempt).await
 }
 
-async fn publish_batch(broker: &Broker, batch: Bytes) -> Result<u64, Refusal> {
+pub(super) async fn publish_batch(broker: &Broker, batch: Bytes) -> Result<u64, Refusal> {
     let attempt = async || {
         let request = PublishBatch {
             scan: None,

@@ -1,10 +1,10 @@
 //! Tests of a queue's timers through the handlers of one node.
 
-use busbar_broker::service::queues::{Action, Settlement};
+use busbar_broker::service::queues::{Action, Exchange, Settlement};
 use busbar_machine::catalog::{Cleanup, Topic};
 
 use super::{
-    key_expiry::{indexed, new_disk, put, start_with_topic},
+    key_expiry::{indexed, new_disk, publish_batch, put, start_with_topic, values},
     queues::request,
     *,
 };
@@ -49,5 +49,32 @@ async fn a_job_that_was_read_before_its_topic_was_compacted_is_a_timer_too() {
         Some(partition.offset.get()).filter(|offset| *offset > 0)
     };
     assert_eq!(eventually("the replaced timer is dropped", moved_offset).await, replacement);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn consecutive_jobs_with_one_delay_are_each_leased_once() {
+    const BATCHES: u64 = 3;
+    const JOBS_PER_BATCH: u64 = 50;
+
+    let node = start_with_topic(&new_disk(), TopicConfig::default()).await;
+    let broker: &Broker = node.broker();
+    let due_ms = (broker.clock().unix_ms() + 2_000).to_string();
+    let headers = [("busbar-deliver-at", due_ms.as_str())];
+    for batch in 0..BATCHES {
+        let keys: Vec<String> = (0..JOBS_PER_BATCH).map(|job| format!("{batch}-{job}")).collect();
+        publish_batch(broker, values(keys.iter().map(|key| (key.as_str(), &headers[..])))).await.unwrap();
+    }
+
+    let (worker, exchange) = request(TOPIC, None);
+    let exchange = Exchange { records_max: 1_000, ..exchange };
+    let lease = async || broker.queues.exchange(&CONTEXT, &worker, exchange.clone()).await.ok()?.leased.pop()?.1.ok();
+    let mut offsets = Vec::new();
+    while (offsets.len() as u64) < BATCHES * JOBS_PER_BATCH {
+        let leased = eventually("due jobs are leased", lease).await;
+        offsets.extend(leased.records.iter().map(|record| record.offset.get()));
+    }
+    offsets.sort_unstable();
+    assert_eq!(offsets, Vec::from_iter(0..BATCHES * JOBS_PER_BATCH));
     node.shutdown().await;
 }
