@@ -7,12 +7,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use busbar_client::{Admin, Erase};
 use busbar_proto::{Reason, text};
 
-use crate::output::{self, UsageError, count};
+use crate::output::{UsageError, count};
 
 /// Enough for the most keys of a request, in base64 and UTF-16.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -83,16 +83,15 @@ impl RecordArgs {
         Err(UsageError::new(format!("{topic} {cause}, so --offset needs --partition")).into())
     }
 
-    /// Empty lines are left out. All other lines are keys as they are, because a key may have spaces.
+    /// Blank lines are left out. A space at a line's end or start is refused: it may be a slip or part of the key, and
+    /// a wrong guess would give a clean receipt for records that stay.
     fn keys_in(&self, file: &[u8]) -> anyhow::Result<Vec<Vec<u8>>> {
         let text = text::decode(file).context("keys that are no text need --base64")?;
-        let lines: Vec<(u64, &str)> = (1..).zip(text.split('\n')).filter(|(_, line)| !line.is_empty()).collect();
+        let lines: Vec<(u64, &str)> = (1..).zip(text.split('\n')).filter(|(_, line)| !line.trim().is_empty()).collect();
         ensure!(!lines.is_empty(), "it has no key");
 
         if let Some((number, _)) = lines.iter().find(|(_, line)| !self.base64 && line.trim() != *line) {
-            output::diagnose(format_args!(
-                "warning: line {number} begins or ends with a space, which is part of the key"
-            ));
+            bail!("line {number} begins or ends with a space: remove it, or give such a key with --key or --base64");
         }
         lines.into_iter().map(|(number, line)| self.decode(line, &format!("line {number}"))).collect()
     }
@@ -146,6 +145,7 @@ mod tests {
             "\u{feff}alice\r\nb ö",
             "\u{feff}alice\n\u{feff}b ö\n",
             "\nalice\r\n\r\nb ö\n\n",
+            "alice\n \t\nb ö\n",
         ];
         for file in texts.into_iter().map(str::as_bytes).chain([&utf16[..]]) {
             assert_eq!(keys_in(file, false).unwrap(), ["alice".as_bytes(), "b ö".as_bytes()], "{file:?}");
@@ -158,9 +158,10 @@ mod tests {
         for (file, base64, cause) in [
             (&b"\xef\xbb\xbf\r\n"[..], false, "no key"),
             (&b"secret\nsecret\xff\n"[..], false, "line 2"),
+            (&b"secret\nsecret \n"[..], false, "line 2 begins or ends with a space"),
             (&b"YQ==\n\nsecret!\n"[..], true, "line 3 is not base64"),
         ] {
-            let message = output::explain(&keys_in(file, base64).unwrap_err());
+            let message = crate::output::explain(&keys_in(file, base64).unwrap_err());
             assert!(message.contains(cause), "{message}");
             assert!(!message.contains("secret"), "{message}");
         }
