@@ -197,7 +197,10 @@ impl Model {
                 handlings.filter(|it| it.ending == Ending::Committed && it.is_replay == is_replay).count()
             };
             let ordered = self.excuses(Effect::Repeat, group, record);
-            committed(false) > 1 + ordered || committed(true) > self.letters_of(group, record) + ordered
+            // A dead letter may be stored, replayed and erased between two readings, so a rejection stands for one.
+            let is_rejected = self.handlings_of(group, record).any(|it| it.ending == Ending::Rejected);
+            let letters = self.letters_of(group, record).max(usize::from(is_rejected));
+            committed(false) > 1 + ordered || committed(true) > letters + ordered
         };
         self.acknowledged().filter(|record| is_repeated(*record)).collect()
     }
@@ -366,6 +369,18 @@ mod tests {
         let mut model = three_records();
         model.read_letters(vec![letter(0, true), letter(1, true)]);
         model.read_letters(vec![letter(0, false), letter(1, false)]);
+        for record in [0, 1, 1, 2] {
+            handle_replay(&mut model, record);
+        }
+        assert_eq!(model.repeated(GROUP), [1, 2]);
+    }
+
+    #[test]
+    fn a_rejection_allows_one_replay_of_a_dead_letter_that_was_never_read() {
+        let mut model = three_records();
+        for record in [0, 1, 1] {
+            handle(&mut model, record, Ending::Rejected);
+        }
         for record in [0, 1, 1, 2] {
             handle_replay(&mut model, record);
         }
