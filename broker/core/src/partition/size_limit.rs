@@ -32,7 +32,7 @@ pub struct Fill {
 /// The retained records that are only in the bucket.
 #[derive(Clone, Copy, Default)]
 pub struct InBucket {
-    /// Their size, to a block.
+    /// The records' size, to a block.
     pub bytes: u64,
     pub(crate) min_age_ms: u64,
     /// All records below this offset are older than `min_age_ms`.

@@ -27,9 +27,9 @@ const ERASED_HEADER: &str = "busbar-key-erased";
 /// Why the leader ends keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::partition) enum Cause {
-    /// Their values have expired. A key with another version does not hold up the others.
+    /// The keys' values have expired. A key with another version does not hold up the others.
     Expired,
-    /// Their last records are erased. The batch has all keys or none, so that the response tells which are ended.
+    /// The keys' last records are erased. The batch has all keys or none, so that the response tells which are ended.
     RecordErased,
     /// All their records are erased, so no version matters.
     KeyErased,

@@ -92,7 +92,7 @@ fn checked_offsets(offsets: &[u64]) -> Result<Vec<Offset>, Refusal> {
     Ok(offsets.iter().copied().map(Offset::new).collect())
 }
 
-/// Those of `offsets` that have no record in `runs`. A batch that can't be decoded counts as having all its records.
+/// The `offsets` that have no record in `runs`. A batch that can't be decoded counts as having all its records.
 async fn find_missing(replica: &Replica, runs: Vec<Run>, offsets: &[Offset]) -> Result<BTreeSet<Offset>, Refusal> {
     let mut missing: BTreeSet<Offset> = offsets.iter().copied().collect();
     for found in runs.into_iter().flat_map(|run| batch::split(run.batches)) {

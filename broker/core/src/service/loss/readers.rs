@@ -143,7 +143,7 @@ impl Readers {
         self
     }
 
-    /// Those that the retention of `topic` does not wait for.
+    /// The readers that the retention of `topic` does not wait for.
     pub(super) fn unnamed_by(mut self, topic: &Topic) -> Self {
         self.lagging.retain(|reader| topic.retention_groups().all(|named| named != reader.group));
         self

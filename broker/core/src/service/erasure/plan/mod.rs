@@ -435,7 +435,7 @@ impl Part {
     }
 }
 
-/// Those of the keys' last values in other partitions that are older than an erased record. `found` is in the order of
+/// The keys' last values in other partitions, if they are older than an erased record. `found` is in the order of
 /// each partition's offsets.
 fn outdated_by(erased: &[ErasureKey], found: Vec<ErasureKey>) -> Vec<ErasureKey> {
     let last: BTreeMap<(u32, Bytes), ErasureKey> =
